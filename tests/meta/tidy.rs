@@ -6,6 +6,12 @@ use std::path::{Path, PathBuf};
 /// A file with more lines knows too much.
 const LINES_MAX: usize = 1_100;
 
+/// A crate with more top-level modules needs directories, or is two crates.
+const MODULES_MAX: usize = 25;
+
+/// The crate `coracle` is only the embedding API and its documentation, and stays below this.
+const FACADE_LINES_MAX: usize = 8_000;
+
 /// The top of the repository.
 pub(crate) fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -103,6 +109,34 @@ fn no_file_is_too_long() {
 }
 
 #[test]
+fn no_crate_has_too_many_top_level_modules() {
+    let is_root = |path: &String| path.starts_with("crates/") && path.ends_with("/src/lib.rs");
+    for path in files("rs").into_iter().filter(is_root) {
+        let declares_module = |line: &&str| {
+            ["mod ", "pub mod ", "pub(crate) mod "]
+                .iter()
+                .any(|start| line.starts_with(start))
+                && !line.contains("mod tests")
+        };
+        let modules = read(&path).lines().filter(declares_module).count();
+        assert!(modules <= MODULES_MAX, "{path} declares {modules} modules");
+    }
+}
+
+#[test]
+fn the_facade_stays_small() {
+    let lines: usize = files("rs")
+        .iter()
+        .filter(|path| path.starts_with("crates/coracle/"))
+        .map(|path| read(path).lines().count())
+        .sum();
+    assert!(
+        lines < FACADE_LINES_MAX,
+        "the crate `coracle` has {lines} lines"
+    );
+}
+
+#[test]
 fn a_module_lies_beside_its_folder() {
     for path in files("rs") {
         assert!(
@@ -154,8 +188,8 @@ fn no_test_sleeps_in_real_time() {
 /// But for functions that WASI has named.
 /// The files outside the crate `disk` that sync or rename by themselves, each with its reason.
 const OWN_WRITES: &[(&str, &str)] = &[
-    ("crates/coracle/src/audit.rs", "rotates a log"),
-    ("crates/coracle/src/volumes.rs", "syncs new folders"),
+    ("crates/server/src/audit.rs", "rotates a log"),
+    ("crates/node-driver/src/volumes.rs", "syncs new folders"),
     (
         "crates/images/src/registry/layer.rs",
         "learns of a full disk before it reads a download",
@@ -267,18 +301,26 @@ fn only_crates_that_do_io_have_lints_of_their_own() {
         "clippy.toml",
         "crates/cli/clippy.toml",
         "crates/coracle/clippy.toml",
+        "crates/credentials/clippy.toml",
         "crates/disk/clippy.toml",
         "crates/images/clippy.toml",
+        "crates/manifest/clippy.toml",
+        "crates/member/clippy.toml",
         "crates/network/clippy.toml",
+        "crates/node-driver/clippy.toml",
         "crates/os/clippy.toml",
         "crates/outbound/clippy.toml",
+        "crates/peers/clippy.toml",
         "crates/probe/clippy.toml",
         "crates/protobuf-build/clippy.toml",
+        "crates/replica/clippy.toml",
         "crates/runtime-docker/clippy.toml",
         "crates/runtime-function/clippy.toml",
         "crates/runtime-wasm/clippy.toml",
         "crates/sandbox/clippy.toml",
+        "crates/server/clippy.toml",
         "crates/spin/clippy.toml",
+        "crates/testing/clippy.toml",
         "examples/clippy.toml",
         "tests/clippy.toml",
     ];

@@ -31,22 +31,23 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "api",
             "apiserver",
             "base",
-            "controllers",
+            "credentials",
             "disk",
             "engine",
-            "images",
-            "key-value",
+            "manifest",
+            "member",
             "network",
             "node",
-            "os",
-            "outbound",
+            "node-driver",
+            "peers",
             "raft",
+            "replica",
             "runtime",
-            "runtime-docker",
             "runtime-function",
             "runtime-wasm",
-            "scheduler",
+            "server",
             "store",
+            "testing",
             "why",
         ],
     ),
@@ -59,6 +60,20 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("coracle-cel", &["api"]),
     ("coracle-cli", &["coracle", "disk", "os", "spin"]),
     ("coracle-controllers", &["api", "base", "store"]),
+    (
+        "coracle-credentials",
+        &[
+            "api",
+            "apiserver",
+            "base",
+            "disk",
+            "engine",
+            "outbound",
+            "raft",
+            "replica",
+            "store",
+        ],
+    ),
     ("coracle-disk", &["base", "os", "raft"]),
     (
         "coracle-engine",
@@ -83,15 +98,99 @@ const ALLOWED: &[(&str, &[&str])] = &[
         &["api", "apiserver", "runtime", "store"],
     ),
     ("coracle-kinds", &["api", "base", "cel", "store"]),
+    ("coracle-manifest", &["api", "replica", "store", "why"]),
+    (
+        "coracle-member",
+        &[
+            "api",
+            "apiserver",
+            "base",
+            "credentials",
+            "disk",
+            "engine",
+            "images",
+            "network",
+            "node",
+            "node-driver",
+            "os",
+            "peers",
+            "raft",
+            "replica",
+            "runtime",
+            "runtime-docker",
+            "runtime-function",
+            "runtime-wasm",
+            "server",
+            "store",
+        ],
+    ),
     (
         "coracle-network",
         &["api", "base", "outbound", "runtime", "store"],
     ),
     ("coracle-node", &["api", "base", "runtime"]),
+    (
+        "coracle-node-driver",
+        &[
+            "api",
+            "apiserver",
+            "base",
+            "credentials",
+            "disk",
+            "engine",
+            "images",
+            "key-value",
+            "network",
+            "node",
+            "os",
+            "outbound",
+            "peers",
+            "raft",
+            "replica",
+            "runtime",
+            "runtime-docker",
+            "runtime-function",
+            "runtime-wasm",
+            "store",
+        ],
+    ),
     ("coracle-os", &[]),
     ("coracle-outbound", &[]),
+    (
+        "coracle-peers",
+        &[
+            "api",
+            "apiserver",
+            "base",
+            "credentials",
+            "disk",
+            "engine",
+            "network",
+            "os",
+            "outbound",
+            "raft",
+            "replica",
+            "runtime",
+            "store",
+        ],
+    ),
     ("coracle-probe", &["outbound", "runtime"]),
     ("coracle-raft", &["base"]),
+    (
+        "coracle-replica",
+        &[
+            "api",
+            "apiserver",
+            "base",
+            "controllers",
+            "disk",
+            "engine",
+            "network",
+            "node",
+            "raft",
+            "store",
+        ],
+    ),
     ("coracle-runtime", &["api", "base"]),
     (
         "coracle-runtime-docker",
@@ -110,6 +209,28 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("coracle-sandbox", &["disk", "os", "runtime"]),
     ("coracle-scheduler", &["api", "base", "runtime", "store"]),
     (
+        "coracle-server",
+        &[
+            "api",
+            "apiserver",
+            "base",
+            "credentials",
+            "disk",
+            "engine",
+            "key-value",
+            "manifest",
+            "network",
+            "node-driver",
+            "os",
+            "peers",
+            "raft",
+            "replica",
+            "runtime",
+            "store",
+            "why",
+        ],
+    ),
+    (
         "coracle-sim",
         &[
             "api",
@@ -126,6 +247,10 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ),
     ("coracle-spin", &["os", "runtime", "runtime-wasm"]),
     ("coracle-store", &["api", "base", "raft"]),
+    (
+        "coracle-testing",
+        &["api", "base", "member", "replica", "server", "store"],
+    ),
     ("coracle-why", &["api", "base", "store"]),
     ("protobuf-build", &[]),
 ];
@@ -188,9 +313,22 @@ const IO: &[&str] = &[
     "wasmtime-wasi",
 ];
 
+/// The crates of the production driver, by their directories.
+const PRODUCTION_DRIVER: &[&str] = &[
+    "coracle",
+    "credentials",
+    "manifest",
+    "member",
+    "node-driver",
+    "peers",
+    "replica",
+    "server",
+    "testing",
+];
+
 /// The two drivers, and the machines that each must step. So the simulator tests the decisions that
 /// ship.
-const DRIVERS: [&str; 2] = ["crates/coracle/src/", "crates/sim/src/"];
+const DRIVERS: [&[&str]; 2] = [PRODUCTION_DRIVER, &["sim"]];
 const SHARED_MACHINES: &[&str] = &["ControlPlane", "InboxOrder", "NodeSet", "RequestHandler"];
 
 /// The items that only the shared machines may use. A driver needs them only for a decision of its
@@ -238,12 +376,17 @@ const ONLY_FOR_MACHINES: &[(&str, &[&str])] = &[
     ),
 ];
 
-/// The lines of a driver without its comments and tests, each with its position.
-fn code_of(driver: &str) -> Vec<(String, String)> {
+/// The lines of some crates without their comments and tests, each with its position.
+fn code_of(crates: &[&str]) -> Vec<(String, String)> {
+    let is_inside = |path: &str| {
+        crates
+            .iter()
+            .any(|name| path.starts_with(&format!("crates/{name}/src/")))
+    };
     let mut lines = Vec::new();
     for path in crate::tidy::files("rs")
         .iter()
-        .filter(|path| path.starts_with(driver) && !path.ends_with("tests.rs"))
+        .filter(|path| is_inside(path) && !path.ends_with("tests.rs"))
     {
         let text = crate::tidy::read(path);
         let code = text
@@ -280,7 +423,7 @@ fn both_drivers_step_the_shared_machines_and_decide_nothing_in_their_place() {
             };
             assert!(
                 code.iter().any(|(_, line)| makes(line)),
-                "{driver} makes no {machine}"
+                "{driver:?} makes no {machine}"
             );
         }
         for (machine, words) in ONLY_FOR_MACHINES {
@@ -298,7 +441,7 @@ fn both_drivers_step_the_shared_machines_and_decide_nothing_in_their_place() {
 /// After a rename the test above would look for words that no driver can use.
 #[test]
 fn the_shared_machines_use_every_item_that_drivers_must_not() {
-    let code = code_of("crates/engine/src/");
+    let code = code_of(&["engine"]);
     for word in ONLY_FOR_MACHINES.iter().flat_map(|(_, words)| *words) {
         assert!(
             code.iter().any(|(_, line)| names(line, word)),

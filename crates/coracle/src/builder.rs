@@ -1,56 +1,25 @@
-//! The options of a cluster. `start.rs` starts a cluster from them.
+//! The options of a cluster. `coracle-member` starts a cluster from them.
 
-use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_api::cluster::settings::PodSecurityLevel;
-use coracle_node::Capacity;
+use coracle_member::config::{ClusterClock, ClusterConfig};
+use coracle_member::start;
 use coracle_node::fake::Script;
+use coracle_node_driver::images::Image;
+use coracle_peers::join::JoinOptions;
+use coracle_server::audit::AuditOptions;
+use coracle_server::limits::Limits;
 
-use crate::audit::AuditOptions;
-use crate::images::Image;
-use crate::join::JoinOptions;
-use crate::limits::Limits;
-use crate::{Cluster, Error, start};
+use crate::{Cluster, Error};
 
 mod capacity;
 #[cfg(feature = "wasm")]
 mod code_cache;
 mod functions;
-
-/// The clock of a cluster.
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread", start_paused = true)]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # use coracle::{Cluster, ClusterClock};
-/// let cluster = Cluster::builder().clock(ClusterClock::Virtual).start().await?;
-/// let began = cluster.now();
-/// tokio::time::sleep(std::time::Duration::from_mins(10)).await; // takes a moment
-/// assert_eq!(cluster.now().duration_since(began)?.as_secs(), 600);
-/// # Ok(()) }
-/// ```
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum ClusterClock {
-    /// The machine's clock.
-    #[default]
-    System,
-    /// tokio's clock. Everything runs inline on the caller's current_thread runtime. With a paused
-    /// clock (`#[tokio::test(start_paused = true)]`), time advances as soon as every task waits.
-    ///
-    /// Such a cluster is in memory and has no socket, because disks and networks do not follow
-    /// virtual time. Its wall clock begins at 2026-01-01T00:00:00Z.
-    ///
-    /// With an [image](ClusterBuilder::image) or `nodes(1)` it runs WebAssembly pods, too: guests
-    /// share the caller's runtime, sleep on its clock, and get random numbers from the seed. They
-    /// run ten million instructions a second, so the node can probe, limit and stop a spinning
-    /// guest. An hour of spinning takes minutes, and an idle hour takes a fraction of a second.
-    Virtual,
-}
 
 /// Settings of a cluster. The default is a cluster in memory with one node and no socket.
 ///
@@ -64,65 +33,9 @@ pub enum ClusterClock {
 /// ```
 #[derive(Clone, Debug, Default)]
 pub struct ClusterBuilder {
-    pub(crate) members: Option<u64>,
-    pub(crate) nodes: Option<usize>,
-    pub(crate) fake_nodes: usize,
-    pub(crate) scripts: BTreeMap<String, Script>,
-    pub(crate) webhooks: BTreeMap<String, crate::WebhookScript>,
-    pub(crate) data_dir: Option<PathBuf>,
-    pub(crate) key_dir: Option<PathBuf>,
-    pub(crate) protected_paths: Vec<PathBuf>,
-    pub(crate) listen: Option<SocketAddr>,
-    pub(crate) tls_sans: Vec<String>,
-    pub(crate) clock: ClusterClock,
-    pub(crate) seed: Option<u64>,
+    pub(crate) config: ClusterConfig,
     /// The manifests of [`Self::crd`], or the reason why one does not serialise.
     definitions: Vec<Result<String, String>>,
-    pub(crate) images: Vec<Image>,
-    pub(crate) capacity: Option<Capacity>,
-    /// The host's functions, by their image names as the host wrote them.
-    pub(crate) functions: Vec<(String, coracle_runtime_function::Function)>,
-    /// The names of the Services of [`Self::service`].
-    pub(crate) services: std::collections::BTreeSet<String>,
-    pub(crate) spin_timeout: Option<Duration>,
-    pub(crate) pod_range: Option<(Ipv4Addr, u8)>,
-    pub(crate) max_pods: Option<u32>,
-    #[cfg(feature = "wasm")]
-    pub(crate) guest_stack: Option<u64>,
-    #[cfg(feature = "wasm")]
-    pub(crate) code_cache: code_cache::CodeCache,
-    pub(crate) reserved_memory: Option<u64>,
-    pub(crate) eviction: coracle_node::EvictionThresholds,
-    pub(crate) node_port_address: Option<IpAddr>,
-    pub(crate) dns_address: Option<SocketAddr>,
-    pub(crate) dns_upstreams: Vec<SocketAddr>,
-    pub(crate) host_network: bool,
-    pub(crate) ingress_http: Option<SocketAddr>,
-    pub(crate) ingress_https: Option<SocketAddr>,
-    pub(crate) descriptions: Option<fn() -> String>,
-    pub(crate) limits: Limits,
-    pub(crate) join: Option<JoinOptions>,
-    pub(crate) name: Option<String>,
-    pub(crate) lan: bool,
-    pub(crate) feature_level: Option<u32>,
-    /// Settings of the whole cluster, by their names in its own object.
-    pub(crate) cluster_settings: serde_json::Map<String, serde_json::Value>,
-    pub(crate) start_timeout: Option<Duration>,
-    pub(crate) audit: Option<AuditOptions>,
-    pub(crate) stand_in: Option<crate::stand_in::StandIn>,
-    pub(crate) allows_faults: bool,
-    #[cfg(feature = "docker")]
-    pub(crate) docker: Option<PathBuf>,
-    #[cfg(feature = "docker")]
-    pub(crate) host_network_helper: Option<Vec<String>>,
-    #[cfg(feature = "wasm")]
-    pub(crate) registries: crate::Registries,
-    #[cfg(feature = "wasm")]
-    pub(crate) interfaces: Vec<crate::component::Interface>,
-    #[cfg(feature = "wasm")]
-    pub(crate) formats: Vec<std::sync::Arc<dyn crate::component::ApplicationFormat>>,
-    #[cfg(feature = "wasm")]
-    pub(crate) are_interfaces_unrestricted: bool,
 }
 
 impl ClusterBuilder {
@@ -141,7 +54,7 @@ impl ClusterBuilder {
     /// ```
     #[must_use]
     pub fn members(mut self, members: u64) -> Self {
-        self.members = Some(members);
+        self.config.members = Some(members);
         self
     }
 
@@ -169,8 +82,8 @@ impl ClusterBuilder {
     /// ```
     #[must_use]
     pub fn join(mut self, address: impl Into<String>, token: impl Into<String>) -> Self {
-        let worker = self.join.take().is_some_and(|join| join.worker);
-        self.join = Some(JoinOptions {
+        let worker = self.config.join.take().is_some_and(|join| join.worker);
+        self.config.join = Some(JoinOptions {
             address: address.into(),
             token: token.into(),
             worker,
@@ -182,7 +95,7 @@ impl ClusterBuilder {
     /// objects that its pods need. It serves no Ingress, and refuses the host's requests.
     #[must_use]
     pub fn worker(mut self) -> Self {
-        let join = self.join.get_or_insert_with(|| JoinOptions {
+        let join = self.config.join.get_or_insert_with(|| JoinOptions {
             address: String::new(),
             token: String::new(),
             worker: true,
@@ -195,7 +108,7 @@ impl ClusterBuilder {
     /// memory. The data directory keeps the name of the first start.
     #[must_use]
     pub fn name(mut self, name: impl Into<String>) -> Self {
-        self.name = Some(name.into());
+        self.config.name = Some(name.into());
         self
     }
 
@@ -203,7 +116,8 @@ impl ClusterBuilder {
     /// by default, as in Kubernetes. The setting is persistent and applies to the whole cluster.
     #[must_use]
     pub fn node_grace(mut self, grace: Duration) -> Self {
-        self.cluster_settings
+        self.config
+            .cluster_settings
             .insert("nodeGraceSeconds".into(), grace.as_secs().into());
         self
     }
@@ -213,7 +127,8 @@ impl ClusterBuilder {
     /// the whole cluster.
     #[must_use]
     pub fn pod_toleration(mut self, toleration: Duration) -> Self {
-        self.cluster_settings
+        self.config
+            .cluster_settings
             .insert("podTolerationSeconds".into(), toleration.as_secs().into());
         self
     }
@@ -223,7 +138,8 @@ impl ClusterBuilder {
     /// the whole cluster. The setting is persistent and applies to the whole cluster.
     #[must_use]
     pub fn deny_service_external_ips(mut self, deny: bool) -> Self {
-        self.cluster_settings
+        self.config
+            .cluster_settings
             .insert("denyServiceExternalIPs".into(), deny.into());
         self
     }
@@ -233,7 +149,8 @@ impl ClusterBuilder {
     /// Kubernetes. The setting is persistent and applies to new pods in the whole cluster.
     #[must_use]
     pub fn pod_security(mut self, level: PodSecurityLevel) -> Self {
-        self.cluster_settings
+        self.config
+            .cluster_settings
             .insert("podSecurity".into(), level.as_str().into());
         self
     }
@@ -243,7 +160,7 @@ impl ClusterBuilder {
     /// same timings.
     #[must_use]
     pub fn lan(mut self) -> Self {
-        self.lan = true;
+        self.config.lan = true;
         self
     }
 
@@ -251,7 +168,7 @@ impl ClusterBuilder {
     /// several machines it waits for a majority of the voters.
     #[must_use]
     pub fn start_timeout(mut self, timeout: Duration) -> Self {
-        self.start_timeout = Some(timeout);
+        self.config.start_timeout = Some(timeout);
         self
     }
 
@@ -261,7 +178,7 @@ impl ClusterBuilder {
     /// [`Self::node_capacity`] changes that.
     #[must_use]
     pub fn nodes(mut self, nodes: usize) -> Self {
-        self.nodes = Some(nodes);
+        self.config.nodes = Some(nodes);
         self
     }
 
@@ -278,7 +195,7 @@ impl ClusterBuilder {
     /// ```
     #[must_use]
     pub fn fake_nodes(mut self, nodes: usize) -> Self {
-        self.fake_nodes = nodes;
+        self.config.fake_nodes = nodes;
         self
     }
 
@@ -298,7 +215,7 @@ impl ClusterBuilder {
     /// ```
     #[must_use]
     pub fn script(mut self, image: impl Into<String>, script: Script) -> Self {
-        self.scripts.insert(image.into(), script);
+        self.config.scripts.insert(image.into(), script);
         self
     }
 
@@ -321,7 +238,7 @@ impl ClusterBuilder {
     /// ```
     #[must_use]
     pub fn webhook(mut self, name: impl Into<String>, script: crate::WebhookScript) -> Self {
-        self.webhooks.insert(name.into(), script);
+        self.config.webhooks.insert(name.into(), script);
         self
     }
 
@@ -345,7 +262,7 @@ impl ClusterBuilder {
     /// ```
     #[must_use]
     pub fn data_dir(mut self, directory: impl Into<PathBuf>) -> Self {
-        self.data_dir = Some(directory.into());
+        self.config.data_dir = Some(directory.into());
         self
     }
 
@@ -356,7 +273,7 @@ impl ClusterBuilder {
     /// of the data directory alone is unreadable. Container logs and images are not encrypted.
     #[must_use]
     pub fn key_dir(mut self, directory: impl Into<PathBuf>) -> Self {
-        self.key_dir = Some(directory.into());
+        self.config.key_dir = Some(directory.into());
         self
     }
 
@@ -367,7 +284,7 @@ impl ClusterBuilder {
     /// yet.
     #[must_use]
     pub fn protect(mut self, path: impl Into<PathBuf>) -> Self {
-        self.protected_paths.push(path.into());
+        self.config.protected_paths.push(path.into());
         self
     }
 
@@ -386,14 +303,14 @@ impl ClusterBuilder {
     /// ```
     #[must_use]
     pub fn listen(mut self, address: SocketAddr) -> Self {
-        self.listen = Some(address);
+        self.config.listen = Some(address);
         self
     }
 
     /// Sets the cluster's clock.
     #[must_use]
     pub fn clock(mut self, clock: ClusterClock) -> Self {
-        self.clock = clock;
+        self.config.clock = clock;
         self
     }
 
@@ -416,7 +333,7 @@ impl ClusterBuilder {
     /// ```
     #[must_use]
     pub fn seed(mut self, seed: u64) -> Self {
-        self.seed = Some(seed);
+        self.config.seed = Some(seed);
         self
     }
 
@@ -429,7 +346,7 @@ impl ClusterBuilder {
     /// test that really sends that much without a pause.
     #[must_use]
     pub fn spin_timeout(mut self, timeout: Duration) -> Self {
-        self.spin_timeout = Some(timeout);
+        self.config.spin_timeout = Some(timeout);
         self
     }
 
@@ -481,7 +398,7 @@ impl ClusterBuilder {
     /// ```
     #[must_use]
     pub fn image(mut self, name: impl Into<String>, bytes: impl Into<Arc<[u8]>>) -> Self {
-        self.images.push(Image {
+        self.config.images.push(Image {
             name: name.into(),
             bytes: bytes.into(),
         });
@@ -492,7 +409,7 @@ impl ClusterBuilder {
     /// [`Self::listen`]; without either they stay closed.
     #[must_use]
     pub fn node_port_address(mut self, address: IpAddr) -> Self {
-        self.node_port_address = Some(address);
+        self.config.node_port_address = Some(address);
         self
     }
 
@@ -501,7 +418,7 @@ impl ClusterBuilder {
     /// the process, and containers ask the Service `kube-dns`.
     #[must_use]
     pub fn dns_address(mut self, address: SocketAddr) -> Self {
-        self.dns_address = Some(address);
+        self.config.dns_address = Some(address);
         self
     }
 
@@ -513,14 +430,14 @@ impl ClusterBuilder {
     /// malformed.
     #[must_use]
     pub fn tls_san(mut self, name: impl Into<String>) -> Self {
-        self.tls_sans.push(name.into());
+        self.config.tls_sans.push(name.into());
         self
     }
 
     /// Adds a resolver for names outside the cluster. Such resolvers replace the machine's own.
     #[must_use]
     pub fn dns_upstream(mut self, resolver: SocketAddr) -> Self {
-        self.dns_upstreams.push(resolver);
+        self.config.dns_upstreams.push(resolver);
         self
     }
 
@@ -530,7 +447,7 @@ impl ClusterBuilder {
     /// `coracle.dev/HostNetwork` shows the state.
     #[must_use]
     pub fn host_network(mut self) -> Self {
-        self.host_network = true;
+        self.config.host_network = true;
         self
     }
 
@@ -538,7 +455,7 @@ impl ClusterBuilder {
     /// Ingress.
     #[must_use]
     pub fn ingress_http(mut self, address: SocketAddr) -> Self {
-        self.ingress_http = Some(address);
+        self.config.ingress_http = Some(address);
         self
     }
 
@@ -546,14 +463,14 @@ impl ClusterBuilder {
     /// Ingress.
     #[must_use]
     pub fn ingress_https(mut self, address: SocketAddr) -> Self {
-        self.ingress_https = Some(address);
+        self.config.ingress_https = Some(address);
         self
     }
 
     /// Bounds the clients of each member, so that no client starves the others.
     #[must_use]
     pub fn limits(mut self, limits: Limits) -> Self {
-        self.limits = limits;
+        self.config.limits = limits;
         self
     }
 
@@ -561,7 +478,7 @@ impl ClusterBuilder {
     /// nodes of this process.
     #[must_use]
     pub fn audit(mut self, options: AuditOptions) -> Self {
-        self.audit = Some(options);
+        self.config.audit = Some(options);
         self
     }
 
@@ -570,7 +487,7 @@ impl ClusterBuilder {
     /// `Cluster::test_client` do not need it.
     #[must_use]
     pub fn allow_faults(mut self) -> Self {
-        self.allows_faults = true;
+        self.config.allows_faults = true;
         self
     }
 
@@ -585,7 +502,7 @@ impl ClusterBuilder {
     #[cfg(feature = "docker")]
     #[must_use]
     pub fn docker(mut self, socket: impl Into<PathBuf>) -> Self {
-        self.docker = Some(socket.into());
+        self.config.docker = Some(socket.into());
         self
     }
 
@@ -595,20 +512,20 @@ impl ClusterBuilder {
     #[cfg(feature = "wasm")]
     #[must_use]
     pub fn registries(mut self, registries: crate::Registries) -> Self {
-        self.registries = registries;
+        self.config.registries = registries;
         self
     }
 
     /// Offers interfaces of this program to the components on this process's nodes.
-    /// [`crate::component`] has an example.
+    /// [`coracle_node_driver::component`] has an example.
     ///
     /// The nodes publish them as labels. A pod may import one only if its ServiceAccount has the
     /// verb `use` on it: `{apiGroups: [coracle.dev], resources: [interfaces], verbs: [use],
     /// resourceNames: ["acme:shop/stock"]}`.
     #[cfg(feature = "wasm")]
     #[must_use]
-    pub fn interface(mut self, interface: crate::component::Interface) -> Self {
-        self.interfaces.push(interface);
+    pub fn interface(mut self, interface: coracle_runtime_wasm::Interface) -> Self {
+        self.config.interfaces.push(interface);
         self
     }
 
@@ -621,9 +538,9 @@ impl ClusterBuilder {
     #[must_use]
     pub fn application_format(
         mut self,
-        format: impl crate::component::ApplicationFormat + 'static,
+        format: impl coracle_runtime_wasm::ApplicationFormat + 'static,
     ) -> Self {
-        self.formats.push(std::sync::Arc::new(format));
+        self.config.formats.push(std::sync::Arc::new(format));
         self
     }
 
@@ -632,7 +549,7 @@ impl ClusterBuilder {
     #[cfg(feature = "wasm")]
     #[must_use]
     pub fn unrestricted_interfaces(mut self) -> Self {
-        self.are_interfaces_unrestricted = true;
+        self.config.are_interfaces_unrestricted = true;
         self
     }
 
@@ -656,7 +573,7 @@ impl ClusterBuilder {
     pub async fn start(mut self) -> Result<Cluster, Error> {
         let manifests: Result<Vec<String>, String> = self.definitions.drain(..).collect();
         let manifests = manifests.map_err(|why| Error::new(crate::ErrorKind::Invalid, why))?;
-        let cluster = start::start(self).await?;
+        let cluster = Cluster::new(Arc::new(start::start(self.config).await?));
         for manifest in manifests {
             if let Err(error) = cluster.apply(&manifest).await {
                 cluster.shutdown().await;
@@ -664,40 +581,5 @@ impl ClusterBuilder {
             }
         }
         Ok(cluster)
-    }
-
-    /// The feature level that the members claim.
-    pub(crate) fn level(&self) -> u32 {
-        self.feature_level.unwrap_or(coracle_engine::FEATURE_LEVEL)
-    }
-
-    /// Whether each member has a node that runs pods.
-    pub(crate) fn has_node(&self) -> bool {
-        let has_programs = !self.images.is_empty() || !self.functions.is_empty();
-        self.nodes.map_or(
-            self.clock == ClusterClock::System || has_programs,
-            |nodes| nodes > 0,
-        )
-    }
-
-    /// How many members the process has.
-    pub(crate) fn members_or_one(&self) -> u64 {
-        self.members.unwrap_or(1)
-    }
-
-    /// The address that ports of Services are opened at; `None`: they stay closed.
-    pub(crate) fn node_ports(&self) -> Option<IpAddr> {
-        self.node_port_address.or_else(|| {
-            self.listen
-                .filter(|_| self.stand_in.is_none())
-                .map(|address| address.ip())
-        })
-    }
-
-    /// Whether the cluster does more than kube-apiserver.
-    pub(crate) fn has_controllers(&self) -> bool {
-        self.stand_in
-            .as_ref()
-            .is_none_or(|stand_in| stand_in.components.controllers)
     }
 }

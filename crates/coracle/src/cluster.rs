@@ -1,49 +1,29 @@
 //! A running cluster, as an embedding program sees it.
 
 #[cfg(feature = "client")]
-pub(crate) mod client;
+mod client;
 mod diagnosis;
 mod faults;
 mod manifests;
 mod network;
-mod servers;
-mod spin;
-#[cfg(test)]
-mod starting;
-#[cfg(test)]
-mod tests;
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::Path;
-use std::sync::{Arc, Mutex, RwLock};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use coracle_api::{Request, Response, Status, UserInfo};
+use coracle_api::{Request, Response};
 use coracle_base::Timestamp;
-use coracle_engine::{Input, MemberRecord, Wants};
+use coracle_engine::Input;
+use coracle_member::member_set::MemberSet;
 use coracle_raft::MemberId;
-use futures_util::future::BoxFuture;
-use tokio::net::TcpListener;
-use tokio::sync::oneshot;
-use tokio::task::JoinHandle;
+use coracle_replica::supervisor::Order;
+use coracle_server::http::HttpServer;
 
-use self::servers::Servers;
-use self::spin::SpinDetector;
-use crate::http::HttpServer;
-use crate::member::{Member, Process};
-use crate::supervisor::Order;
-use crate::{ClusterBuilder, Error, ErrorKind, data_plane, presence, start};
+use crate::{ClusterBuilder, ClusterResult, Error, ErrorKind};
 
-/// How long a member that starts again may take to hear of a leader and to catch up.
-const CATCH_UP_WAIT: Duration = Duration::from_secs(30);
 /// How long a transfer of the lead may take.
 const LEAD_WAIT: Duration = Duration::from_secs(10);
-/// Why locks are not poisoned.
-const UNBROKEN: &str = "nothing panics while it holds the lock";
-
-/// The result of an operation on a cluster.
-pub type ClusterResult<T> = Result<T, Error>;
 
 /// A running cluster. Dropping it stops it without waiting; [`Self::shutdown`] waits until
 /// everything is written.
@@ -59,16 +39,8 @@ pub type ClusterResult<T> = Result<T, Error>;
 /// # Ok(()) }
 /// ```
 pub struct Cluster {
-    process: Arc<Process>,
-    members: RwLock<BTreeMap<MemberId, Member>>,
-    /// Killed and stopped members that may still be flushing their logs or removing their
-    /// containers.
-    ending: Mutex<BTreeMap<MemberId, JoinHandle<()>>>,
-    /// Where the DNS is served.
-    dns_address: Mutex<Option<SocketAddr>>,
-    /// The members as clients find them.
-    servers: Arc<Servers>,
-    spin: Arc<SpinDetector>,
+    /// Only a search shares it, with the `Cluster` that it lends to each step.
+    pub(crate) members: Arc<MemberSet>,
 }
 
 impl std::fmt::Debug for Cluster {
@@ -85,170 +57,28 @@ impl Cluster {
         ClusterBuilder::default()
     }
 
-    pub(crate) fn new(process: Arc<Process>, members: BTreeMap<MemberId, Member>) -> Self {
-        let servers = Arc::new(Servers::default());
-        for (id, member) in &members {
-            servers.set(*id, &member.server);
-        }
-        let stop = process.shutdown.clone();
-        let failure = Arc::clone(&process.failure);
-        let spin = Arc::new(SpinDetector::new(
-            process.clock.clone(),
-            process.settings.spin_timeout,
-            stop,
-            failure,
-        ));
-        Self {
-            process,
-            members: RwLock::new(members),
-            ending: Mutex::default(),
-            dns_address: Mutex::default(),
-            servers,
-            spin,
-        }
+    pub(crate) fn new(members: Arc<MemberSet>) -> Self {
+        Self { members }
     }
 
-    /// The first member that runs. When none runs, a stopped one answers, if only that it stops.
     pub(crate) fn server(&self) -> Arc<HttpServer> {
-        self.servers.best()
-    }
-
-    /// Puts the members of a new cluster into its list.
-    pub(crate) async fn list_members(&self) -> ClusterResult<()> {
-        let network = self.process.peers.network();
-        if self.process.is_single() && network.is_none() {
-            return Ok(());
-        }
-        for id in self.process.members() {
-            let server = self.server();
-            let view = server.replica.view();
-            let address = self
-                .process
-                .addresses
-                .read()
-                .expect(UNBROKEN)
-                .get(&id)
-                .copied();
-            let found = MemberRecord::find(&view, id);
-            let mut record = MemberRecord {
-                id,
-                name: self.process.name_of(id),
-                addresses: match (network, address) {
-                    (Some(_), Some(address)) => presence::told_of(address),
-                    (_, address) => address.iter().map(ToString::to_string).collect(),
-                },
-                wants: found.as_ref().map_or(Wants::Voter, |found| found.wants),
-                identity: network
-                    .map_or_else(String::new, |network| network.credentials.identity()),
-            };
-            if let Some(found) = found.as_ref().filter(|_| record.addresses.is_empty()) {
-                // A machine without a network keeps its recorded addresses.
-                record.addresses.clone_from(&found.addresses);
-            }
-            // After a restore or recovery, the record describes another machine. After a start at a
-            // new address, it has the old address.
-            let transaction = match &found {
-                None => record.create(&view),
-                Some(found) if *found != record => record.update(&view),
-                Some(_) => None,
-            };
-            if let Some(transaction) = transaction {
-                // An earlier start may have added the record already.
-                server.replica.propose(transaction).await.map(drop)?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Starts the rest of a member after its brain: the node, the listener and node ports.
-    pub(crate) fn complete(
-        &self,
-        id: MemberId,
-        listener: Option<(TcpListener, SocketAddr)>,
-    ) -> BoxFuture<'_, ClusterResult<()>> {
-        Box::pin(async move {
-            let publisher = self
-                .members
-                .read()
-                .expect(UNBROKEN)
-                .get(&id)
-                .map(|member| member.api.token_publisher(id));
-            if let Some(publisher) = publisher {
-                // A client may take this member's token to another member at once. The task repeats
-                // a failed attempt, and reports it.
-                let _ = publisher.publish().await;
-            }
-            self.start_node(id).await?;
-            let mut members = self.members.write().expect(UNBROKEN);
-            members
-                .get_mut(&id)
-                .map_or(Ok(()), |member| self.start_rest(member, listener))
-        })
-    }
-
-    /// Starts a member's node and the ports of Services, unless they run. Neither needs a majority.
-    pub(crate) async fn start_node(&self, id: MemberId) -> ClusterResult<()> {
-        let Some(mut member) = self.members.write().expect(UNBROKEN).remove(&id) else {
-            return Ok(());
-        };
-        let starting = async {
-            if member.nodes.is_none() {
-                start::node::start(&self.process, &mut member).await?;
-                if let Some(own) = data_plane::start(&self.process, &mut member).await? {
-                    *self.dns_address.lock().expect(UNBROKEN) = Some(own);
-                }
-            }
-            Ok(())
-        };
-        let started = starting.await;
-        self.members.write().expect(UNBROKEN).insert(id, member);
-        started
-    }
-
-    fn start_rest(
-        &self,
-        member: &mut Member,
-        listener: Option<(TcpListener, SocketAddr)>,
-    ) -> ClusterResult<()> {
-        member.spawn(
-            "the publication of the administrator's token",
-            member.api.token_publisher(member.id).run(),
-        );
-        if let Some((listener, address)) = listener {
-            member.serve(&self.process, listener, address)?;
-        }
-        start::node::start_removals(&self.process, member);
-        if self.process.settings.has_controllers() {
-            start::node::start_controllers(&self.process, member);
-            member.spawn(
-                "the sweeps of aggregated servers",
-                crate::extensions::sweep(Arc::clone(&member.api), member.reconciler()),
-            );
-        }
-        member.spawn(
-            "the checks of APIServices",
-            crate::extensions::check(Arc::clone(&member.api), member.reconciler()),
-        );
-        Ok(())
+        self.members.server()
     }
 
     /// Whether the cluster has removed this process's member.
     pub fn was_removed(&self) -> bool {
-        self.server()
-            .supervisor
-            .removed
-            .load(std::sync::atomic::Ordering::Relaxed)
+        self.members.was_removed()
     }
 
     /// Whether other machines can join: the cluster keeps its state, listens, and has one member in
     /// this process.
     pub(crate) fn can_grow(&self) -> bool {
-        self.process.peers.network().is_some()
+        self.members.process.peers.network().is_some()
     }
 
     /// The ids of this process's members, including stopped ones.
     pub fn members(&self) -> Vec<u64> {
-        self.process.members().map(|id| id.0).collect()
+        self.members.process.members().map(|id| id.0).collect()
     }
 
     /// One member of the cluster, by its id; 1 is the first.
@@ -270,7 +100,7 @@ impl Cluster {
     pub fn member(&self, id: u64) -> ClusterMember<'_> {
         let id = MemberId(id);
         assert!(
-            self.process.members().any(|member| member == id),
+            self.members.process.members().any(|member| member == id),
             "the cluster has no member {}",
             id.0
         );
@@ -289,73 +119,24 @@ impl Cluster {
     /// # Ok(()) }
     /// ```
     pub fn leader(&self) -> Option<u64> {
-        self.members
-            .read()
-            .expect(UNBROKEN)
-            .values()
-            .find(|member| *member.leads.borrow())
-            .map(|member| member.id.0)
-    }
-
-    pub(crate) async fn until_bootstrapped(&self, timeout: Duration) -> ClusterResult<()> {
-        let mut views = self.server().replica.views.clone();
-        let late = |_| {
-            format!(
-                "the API server did not start within {} s",
-                timeout.as_secs_f32()
-            )
-        };
-        let is_ready = if self.process.settings.has_controllers() {
-            start::is_bootstrapped
-        } else {
-            start::has_roles
-        };
-        let started = tokio::time::timeout(timeout, views.wait_for(is_ready))
-            .await
-            .map_err(late);
-        started
-            .map_err(|late| Error::new(ErrorKind::Timeout, late))?
-            .map(drop)
-            .map_err(|_| self.why_stopped())
-    }
-
-    fn why_stopped(&self) -> Error {
-        if self.was_removed() {
-            return Error::new(ErrorKind::Stopped, self.advice_for_removed());
-        }
-        Error::new(
-            ErrorKind::Stopped,
-            self.failure().unwrap_or("the cluster has stopped"),
-        )
-    }
-
-    /// One line for the owner of a member that [was removed](Self::was_removed): how to join anew,
-    /// and which claims that destroys.
-    pub(crate) fn advice_for_removed(&self) -> String {
-        crate::claims::advice_for_removed(self.process.settings.data_dir.as_deref())
+        self.members.leader()
     }
 
     /// The API server's HTTPS address; `None` without [`ClusterBuilder::listen`].
     pub fn address(&self) -> Option<SocketAddr> {
-        let addresses = self.process.addresses.read().expect(UNBROKEN);
-        let running = self.members.read().expect(UNBROKEN);
-        running
-            .keys()
-            .find_map(|id| addresses.get(id))
-            .or_else(|| addresses.values().next())
-            .copied()
+        self.members.address()
     }
 
     /// The address of the cluster's DNS server; `None` without [`ClusterBuilder::dns_address`].
     pub fn dns_address(&self) -> Option<SocketAddr> {
-        *self.dns_address.lock().expect(UNBROKEN)
+        self.members.dns_address()
     }
 
     /// Why this process cannot route the host's network ([`ClusterBuilder::host_network`]); `None`
     /// if nothing prevents it.
     pub fn host_network_missing(&self) -> Option<String> {
         #[cfg(target_os = "linux")]
-        return self.process.privileged.missing();
+        return self.members.process.privileged.missing();
         #[cfg(not(target_os = "linux"))]
         return Some(
             "routes from this machine and its containers to Services and pods need Linux".into(),
@@ -365,12 +146,13 @@ impl Cluster {
     /// This process's bearer token of the user `admin`. Every member accepts it, until
     /// `coracle keys replace` or this member's removal.
     pub fn token(&self) -> String {
-        self.process.keyring.identity().token.clone()
+        self.members.process.keyring.identity().token.clone()
     }
 
     /// The certificate of the cluster's authority, PEM. `coracle keys replace` changes it.
     pub fn ca_certificate(&self) -> String {
-        self.process
+        self.members
+            .process
             .keyring
             .identity()
             .authority
@@ -393,6 +175,7 @@ impl Cluster {
     /// ```
     pub fn now(&self) -> SystemTime {
         let since = self
+            .members
             .process
             .clock
             .now()
@@ -415,12 +198,8 @@ impl Cluster {
     /// assert_eq!(response.value()["status"]["phase"], "Active");
     /// # Ok(()) }
     /// ```
-    pub async fn request(&self, mut request: Request) -> Response {
-        if request.user == UserInfo::default() {
-            request.user = UserInfo::admin("admin");
-        }
-        self.spin.note(|| spin::name_of(&request));
-        self.server().api.respond(request).await
+    pub async fn request(&self, request: Request) -> Response {
+        self.members.request(request).await
     }
 
     /// Gives the cluster's nodes an image: a WebAssembly module or component, binary or text.
@@ -443,15 +222,16 @@ impl Cluster {
     /// When the bytes are not WebAssembly, the name is invalid, or the cluster has no node that
     /// runs WebAssembly.
     pub fn add_image(&self, name: &str, bytes: &[u8]) -> ClusterResult<()> {
-        self.process
+        self.members
+            .process
             .images
             .import(name, bytes)
             .map_err(|status| Error::api(&status))?;
-        self.process.nodes.images.imported(name);
+        self.members.process.nodes.images.imported(name);
         Ok(())
     }
 
-    /// A client for the functions that the components of `target` export. [`crate::component`] has
+    /// A client for the functions that the components of `target` export. [`coracle_node_driver::component`] has
     /// an example.
     ///
     /// Name the target as `service/pricing`, or with a namespace as `shop/service/pricing`. It is a
@@ -462,9 +242,14 @@ impl Cluster {
     ///
     /// When `target` has another form or kind.
     #[cfg(feature = "wasm")]
-    pub fn component(&self, target: &str) -> ClusterResult<crate::component::ComponentClient> {
-        let servers = Arc::clone(&self.servers);
-        let client = crate::component::ComponentClient::new(target, move || servers.best().reach());
+    pub fn component(
+        &self,
+        target: &str,
+    ) -> ClusterResult<coracle_node_driver::component::ComponentClient> {
+        let servers = Arc::clone(&self.members.servers);
+        let client = coracle_node_driver::component::ComponentClient::new(target, move || {
+            servers.best().reach()
+        });
         client.map_err(|why| Error::new(ErrorKind::Invalid, why))
     }
 
@@ -575,7 +360,7 @@ impl Cluster {
     /// Why a member of this process failed, if one did: a disk error or unreadable data. That
     /// member has stopped, and a one-member cluster with it.
     pub fn failure(&self) -> Option<&str> {
-        self.process.failure.get().map(String::as_str)
+        self.members.failure()
     }
 
     /// Waits until a client stops the cluster, or the cluster fails ([`Self::failure`]).
@@ -594,13 +379,13 @@ impl Cluster {
     /// # Ok(()) }
     /// ```
     pub async fn stopped(&self) {
-        self.process.shutdown.cancelled().await;
+        self.members.process.shutdown.cancelled().await;
     }
 
     /// Stops and starts members when clients ask (`coracle members stop`), and never returns. The
     /// cluster refuses such requests unless a task runs this function.
     pub(crate) async fn take_orders(&self) {
-        let mut orders = self.process.orders.1.lock().await;
+        let mut orders = self.members.process.orders.1.lock().await;
         while let Some(order) = orders.recv().await {
             let (id, done) = match order {
                 Order::Stop(id) => {
@@ -633,31 +418,7 @@ impl Cluster {
     /// # Ok(()) }
     /// ```
     pub async fn shutdown(self) {
-        let single = self
-            .members
-            .read()
-            .expect(UNBROKEN)
-            .values()
-            .next()
-            .map(|member| Arc::clone(&member.server));
-        if let Some(server) = single.filter(|_| self.process.is_single()) {
-            server.replica.hand_over().await;
-        }
-        self.process.shutdown.cancel();
-        let members = std::mem::take(&mut *self.members.write().expect(UNBROKEN));
-        let stopping = members
-            .into_values()
-            .map(|member| member.stop(&self.process));
-        futures_util::future::join_all(stopping).await;
-        let ending = std::mem::take(&mut *self.ending.lock().expect(UNBROKEN));
-        futures_util::future::join_all(ending.into_values()).await;
-    }
-}
-
-impl Drop for Cluster {
-    fn drop(&mut self) {
-        self.process.shutdown.cancel();
-        self.spin.fail_the_test();
+        self.members.shutdown().await;
     }
 }
 
@@ -715,17 +476,7 @@ impl std::fmt::Debug for ClusterMember<'_> {
 
 impl ClusterMember<'_> {
     fn server(&self) -> ClusterResult<Arc<HttpServer>> {
-        let members = self.cluster.members.read().expect(UNBROKEN);
-        let stopped = || {
-            Error::new(
-                ErrorKind::Stopped,
-                format!("member {} is not running", self.id.0),
-            )
-        };
-        members
-            .get(&self.id)
-            .map(|member| Arc::clone(&member.server))
-            .ok_or_else(stopped)
+        self.cluster.members.server_of(self.id)
     }
 
     /// Whether the member is running.
@@ -741,13 +492,7 @@ impl ClusterMember<'_> {
 
     /// The member's HTTPS address; `None` if the cluster does not listen.
     pub fn address(&self) -> Option<SocketAddr> {
-        self.cluster
-            .process
-            .addresses
-            .read()
-            .expect(UNBROKEN)
-            .get(&self.id)
-            .copied()
+        self.cluster.members.address_of(self.id)
     }
 
     /// Makes a request to this member as the user `admin` and waits for its whole answer.
@@ -767,12 +512,8 @@ impl ClusterMember<'_> {
     /// # Errors
     ///
     /// When the member is not running.
-    pub async fn request(&self, mut request: Request) -> ClusterResult<Response> {
-        if request.user == UserInfo::default() {
-            request.user = UserInfo::admin("admin");
-        }
-        self.cluster.spin.note(|| spin::name_of(&request));
-        Ok(self.server()?.api.respond(request).await)
+    pub async fn request(&self, request: Request) -> ClusterResult<Response> {
+        self.cluster.members.request_at(self.id, request).await
     }
 
     /// The member's Raft status.
@@ -857,42 +598,13 @@ impl ClusterMember<'_> {
     /// # Ok(()) }
     /// ```
     pub fn kill(&self) {
-        drop(self.end());
-    }
-
-    /// Stops the member in a task that [`Cluster::shutdown`] waits for. The channel closes when the
-    /// member has stopped.
-    fn end(&self) -> oneshot::Receiver<()> {
-        let (running, ended) = oneshot::channel();
-        let member = self
-            .cluster
-            .members
-            .write()
-            .expect(UNBROKEN)
-            .remove(&self.id);
-        if let Some(member) = member {
-            member.cut(&self.cluster.process);
-            let process = Arc::clone(&self.cluster.process);
-            let ending = tokio::spawn(async move {
-                member.stop(&process).await;
-                drop(running);
-            });
-            self.cluster
-                .ending
-                .lock()
-                .expect(UNBROKEN)
-                .insert(self.id, ending);
-        }
-        ended
+        self.cluster.members.kill(self.id);
     }
 
     /// Stops the member and waits until everything is written. A leader first transfers its
     /// leadership if it can. Does nothing to a stopped member.
     pub async fn stop(&self) {
-        if let Ok(server) = self.server() {
-            server.replica.hand_over().await;
-        }
-        let _ = self.end().await;
+        self.cluster.members.stop(self.id).await;
     }
 
     /// Restarts the member from its durable state, and returns when it has caught up and has its
@@ -915,53 +627,6 @@ impl ClusterMember<'_> {
     /// When the member is already running, its address is in use, its data is unusable, or it finds
     /// no leader in time.
     pub async fn start(&self) -> ClusterResult<()> {
-        let cluster = self.cluster;
-        let id = self.id;
-        if self.is_running() {
-            return Err(Error::new(
-                ErrorKind::Invalid,
-                format!("member {} is already running", id.0),
-            ));
-        }
-        let ending = cluster.ending.lock().expect(UNBROKEN).remove(&id);
-        if let Some(ending) = ending {
-            let _ = ending.await;
-        }
-        let listener = match self.address() {
-            Some(address) => Some((crate::http::listen::bind(address).await?, address)),
-            None => None,
-        };
-        let member = Member::begin(&cluster.process, id, self.address())?;
-        let mut views = member.server.replica.views.clone();
-        cluster.servers.set(id, &member.server);
-        cluster.members.write().expect(UNBROKEN).insert(id, member);
-        // The view comes with a lock, which would stop the brain for the rest of the start.
-        let current = async { views.wait_for(start::is_bootstrapped).await.map(drop) };
-        let started = match tokio::time::timeout(CATCH_UP_WAIT, current).await {
-            Ok(Ok(())) => cluster.complete(id, listener).await,
-            Ok(Err(_)) => Err(Error::new(
-                ErrorKind::Stopped,
-                format!("member {} was stopped", id.0),
-            )),
-            Err(_) => {
-                let what = format!(
-                    "member {} found no leader within {} s",
-                    id.0,
-                    CATCH_UP_WAIT.as_secs()
-                );
-                Err(Error::new(ErrorKind::Timeout, what))
-            }
-        };
-        if started.is_err() {
-            // Half a member would be in the way of the next try.
-            self.stop().await;
-        }
-        started
-    }
-}
-
-impl From<Status> for Error {
-    fn from(status: Status) -> Self {
-        Self::api(&status)
+        self.cluster.members.restart(self.id).await
     }
 }

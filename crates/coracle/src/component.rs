@@ -53,12 +53,7 @@
 //! }
 //! ```
 
-mod client;
-pub(crate) mod remote;
-pub(crate) mod route;
-
-pub use client::ComponentClient;
-pub(crate) use client::Reach;
+pub use coracle_node_driver::component::ComponentClient;
 pub use coracle_runtime::{KeyValueAnswer, KeyValueAnswering, KeyValueCall, KeyValueError};
 pub use coracle_runtime_wasm::{
     Application, ApplicationFormat, ApplicationSource, CallError, CallErrorKind, CallStore, Caller,

@@ -38,8 +38,8 @@
 //! # fn main() {}
 //! ```
 //!
-//! The crate is the production driver around a pure machine. It has the clock, the sockets, the
-//! files and the threads, and decides nothing about Kubernetes.
+//! This crate is the embedding API. The `coracle-*` crates below it implement the cluster, and have
+//! no stable API of their own.
 //!
 //! | feature | effect |
 //! | --- | --- |
@@ -47,109 +47,50 @@
 //! | `docker` | runs pods on Docker Engine; includes `wasm` |
 //! | `client` | provides an in-process `kube::Client`, and `Search`, which finds the bugs of a controller |
 
-#![cfg_attr(
-    not(feature = "wasm"),
-    allow(
-        clippy::unused_self,
-        reason = "without a runtime, these methods only report its absence"
-    )
-)]
-#![cfg_attr(
-    not(feature = "docker"),
-    allow(clippy::unused_async, reason = "only calls to Docker Engine await")
-)]
+#![warn(missing_docs)]
 
 #[cfg(all(feature = "docker", not(target_os = "linux")))]
 compile_error!(
     "the feature `docker` needs Linux: enable it under [target.'cfg(target_os = \"linux\")'.dependencies]"
 );
 
-mod api_server;
-mod audit;
-mod auth;
-mod backup;
-mod brain;
 mod builder;
-mod claims;
-mod clock;
 mod cluster;
 #[cfg(feature = "wasm")]
 pub mod component;
-mod condition;
-mod data_plane;
-mod error;
-mod extensions;
-mod fault;
 pub mod function;
-mod http;
-mod identity;
-mod image_copies;
-mod images;
-mod inbox;
-mod join;
-mod key_values;
-mod keyring;
-mod limits;
-mod logs;
-mod manifest;
-mod member;
-mod member_file;
-mod member_health;
-mod metrics;
-mod node;
-mod peers;
-mod presence;
 #[doc(hidden)]
 pub mod program;
-mod reconciler;
-mod recovery;
-#[cfg(feature = "wasm")]
-mod registries;
-mod removal;
-mod replica;
-mod restart;
-mod services;
-mod settings;
-mod signer;
-mod stand_in;
-mod start;
-mod supervisor;
 #[cfg(feature = "client")]
-mod testing;
-mod tls;
-mod tokens;
-mod transfer;
-mod tunnel;
-mod usage;
-mod volumes;
-mod worker;
+mod search;
 
-pub use audit::AuditOptions;
-pub use backup::{BackupSummary, inspect_backup, restore_backup};
-pub use builder::{ClusterBuilder, ClusterClock};
-pub use cluster::{Cluster, ClusterMember, ClusterResult, MemberStatus};
-pub use condition::Condition;
-pub use error::{Error, ErrorKind, Location};
-pub use fault::{Effect, Fault};
-pub use limits::Limits;
-pub use manifest::options::ApplyOptions;
-pub use manifest::report::{Applied, ApplyOutcome};
-pub use manifest::{IntoManifest, Manifest};
-pub use recovery::{Recovered, delete_data, recover, rotate_keys};
+pub use builder::ClusterBuilder;
+pub use cluster::{Cluster, ClusterMember, MemberStatus};
+pub use coracle_manifest::condition::Condition;
+pub use coracle_manifest::options::ApplyOptions;
+pub use coracle_manifest::report::{Applied, ApplyOutcome};
+pub use coracle_manifest::{IntoManifest, Manifest};
+pub use coracle_member::config::ClusterClock;
+pub use coracle_member::recovery::{Recovered, delete_data, recover, rotate_keys};
+pub use coracle_node_driver::backup::{BackupSummary, inspect_backup, restore_backup};
 #[cfg(feature = "wasm")]
-pub use registries::Registries;
+pub use coracle_node_driver::registries::Registries;
+pub use coracle_replica::{ClusterResult, Error, ErrorKind, Location};
+pub use coracle_server::audit::AuditOptions;
+pub use coracle_server::fault::{Effect, Fault};
+pub use coracle_server::limits::Limits;
 #[cfg(feature = "client")]
-pub use testing::ClientRequest;
+pub use coracle_testing::client::ClientRequest;
 #[cfg(feature = "client")]
-pub use testing::Objects;
+pub use coracle_testing::client::TestClient;
 #[cfg(feature = "client")]
-pub use testing::Search;
+pub use coracle_testing::objects::Objects;
 #[cfg(feature = "client")]
-pub use testing::SearchFailure;
+pub use search::Search;
 #[cfg(feature = "client")]
-pub use testing::SearchSummary;
+pub use search::SearchFailure;
 #[cfg(feature = "client")]
-pub use testing::TestClient;
+pub use search::SearchSummary;
 
 /// The connections and the HTTP client of the host and of its functions.
 pub use coracle_runtime_function::Connection;

@@ -6,25 +6,23 @@ pub use coracle_apiserver::Components;
 pub use coracle_engine::FEATURE_LEVEL;
 use serde_json::Value;
 
-pub use crate::backup::claim_in_backup;
-pub use crate::claims::{LocalVolume, local_volumes, shell_word};
-use crate::condition::{
-    Progress, {self},
-};
-#[cfg(feature = "docker")]
-pub use crate::data_plane::help_host_network;
-pub use crate::images::{Image, ImageDetails, ImageDirectory, ImageRecord};
-pub use crate::manifest::report::Report;
-pub use crate::manifest::run::Verb;
-pub use crate::member_file::{last_address, last_members};
-pub use crate::recovery::Recovery;
-#[cfg(feature = "docker")]
-pub use crate::recovery::delete_container_files;
-#[cfg(feature = "wasm")]
-pub use crate::registries::push_image;
-pub use crate::stand_in::StandIn;
-pub use crate::tls::CertificateRequest;
 use crate::{ApplyOptions, Cluster, ClusterBuilder, Error, ErrorKind, Manifest};
+pub use coracle_credentials::tls::CertificateRequest;
+use coracle_manifest::condition::{self, Progress};
+pub use coracle_manifest::report::Report;
+pub use coracle_manifest::run::Verb;
+#[cfg(feature = "docker")]
+pub use coracle_member::data_plane::help_host_network;
+pub use coracle_member::recovery::Recovery;
+#[cfg(feature = "docker")]
+pub use coracle_member::recovery::delete_container_files;
+pub use coracle_member::stand_in::StandIn;
+pub use coracle_node_driver::backup::claim_in_backup;
+pub use coracle_node_driver::claims::{LocalVolume, local_volumes, shell_word};
+pub use coracle_node_driver::images::{Image, ImageDetails, ImageDirectory, ImageRecord};
+#[cfg(feature = "wasm")]
+pub use coracle_node_driver::registries::push_image;
+pub use coracle_replica::member_file::{last_address, last_members};
 
 /// Whether other machines can join: the cluster keeps its state, listens, and has one member in
 /// this process.
@@ -48,7 +46,7 @@ pub async fn until_keys_change(cluster: &Cluster, known: &str) {
 /// One line for the owner of a member that was removed: how to join anew, and which claims that
 /// destroys.
 pub fn advice_for_removed(cluster: &Cluster) -> String {
-    cluster.advice_for_removed()
+    cluster.members.advice_for_removed()
 }
 
 /// Stops and starts members when clients ask (`coracle members stop`), and never returns. Without
@@ -84,17 +82,17 @@ pub trait ProgramOptions {
 
 impl ProgramOptions for ClusterBuilder {
     fn feature_level(mut self, level: u32) -> Self {
-        self.feature_level = Some(level.max(1));
+        self.config.feature_level = Some(level.max(1));
         self
     }
 
     fn descriptions(mut self, text: fn() -> String) -> Self {
-        self.descriptions = Some(text);
+        self.config.descriptions = Some(text);
         self
     }
 
     fn stand_in(mut self, settings: StandIn) -> Self {
-        self.stand_in = Some(settings);
+        self.config.stand_in = Some(settings);
         self
     }
 
@@ -103,7 +101,7 @@ impl ProgramOptions for ClusterBuilder {
         mut self,
         arguments: impl IntoIterator<Item = impl Into<String>>,
     ) -> Self {
-        self.host_network_helper = Some(arguments.into_iter().map(Into::into).collect());
+        self.config.host_network_helper = Some(arguments.into_iter().map(Into::into).collect());
         self
     }
 }
@@ -153,4 +151,9 @@ pub fn is_ready(resource: &coracle_api::GroupResource, object: &Value) -> bool {
         condition::of_applied(resource, object),
         Progress::Met | Progress::AtRest(_)
     )
+}
+
+/// The members behind a cluster, for the workspace's tests of their internals.
+pub fn member_set(cluster: &Cluster) -> &coracle_member::member_set::MemberSet {
+    &cluster.members
 }

@@ -2,10 +2,9 @@
 
 use std::net::Ipv4Addr;
 
-use coracle_apiserver::{Ranges, ServerOptions};
 use coracle_node::Capacity;
 
-use crate::{ClusterBuilder, ClusterClock};
+use crate::ClusterBuilder;
 
 impl ClusterBuilder {
     /// A node's capacity: thousandths of a core, bytes of memory, pods. The default is the size of
@@ -27,7 +26,7 @@ impl ClusterBuilder {
     /// ```
     #[must_use]
     pub fn node_capacity(mut self, cpu_millis: u64, memory: u64, pods: u32) -> Self {
-        self.capacity = Some(Capacity {
+        self.config.capacity = Some(Capacity {
             cpu_millis,
             memory,
             pods,
@@ -40,7 +39,7 @@ impl ClusterBuilder {
     /// An existing node keeps its address range. A pod waits if that range has no free address.
     #[must_use]
     pub fn max_pods(mut self, pods: u32) -> Self {
-        self.max_pods = Some(pods);
+        self.config.max_pods = Some(pods);
         self
     }
 
@@ -51,7 +50,7 @@ impl ClusterBuilder {
     #[cfg(feature = "wasm")]
     #[must_use]
     pub fn guest_stack(mut self, bytes: u64) -> Self {
-        self.guest_stack = Some(bytes);
+        self.config.guest_stack = Some(bytes);
         self
     }
 
@@ -61,7 +60,7 @@ impl ClusterBuilder {
     /// The start fails if pods would get nothing. Fake nodes and virtual time reserve nothing.
     #[must_use]
     pub fn reserved_memory(mut self, bytes: u64) -> Self {
-        self.reserved_memory = Some(bytes);
+        self.config.reserved_memory = Some(bytes);
         self
     }
 
@@ -69,7 +68,7 @@ impl ClusterBuilder {
     /// time never measure the machine.
     #[must_use]
     pub fn eviction_hard(mut self, thresholds: crate::EvictionThresholds) -> Self {
-        self.eviction = thresholds;
+        self.config.eviction = thresholds;
         self
     }
 
@@ -80,7 +79,7 @@ impl ClusterBuilder {
     /// that range, and refuse another.
     #[must_use]
     pub fn pod_range(mut self, network: Ipv4Addr, prefix: u8) -> Self {
-        self.pod_range = Some((network, prefix));
+        self.config.pod_range = Some((network, prefix));
         self
     }
 
@@ -89,80 +88,9 @@ impl ClusterBuilder {
     /// setting is persistent and applies to the whole cluster.
     #[must_use]
     pub fn store_quota(mut self, bytes: u64) -> Self {
-        self.cluster_settings
+        self.config
+            .cluster_settings
             .insert("storeQuotaBytes".into(), bytes.into());
         self
-    }
-
-    /// The memory of each member of this process. A cluster under virtual time must not depend on
-    /// the machine.
-    pub(crate) fn member_memory(&self) -> Option<u64> {
-        let memory = (self.clock == ClusterClock::System)
-            .then(coracle_os::machine::memory)
-            .flatten()?;
-        Some(memory.capacity / self.members_or_one())
-    }
-
-    /// The API server's default options, with the chosen pod range.
-    pub(crate) fn server_defaults(&self) -> ServerOptions {
-        let usual = ServerOptions::default();
-        let (pod_network, pod_prefix) = self
-            .pod_range
-            .unwrap_or((usual.ranges.pod_network, usual.ranges.pod_prefix));
-        ServerOptions {
-            ranges: Ranges {
-                pod_network,
-                pod_prefix,
-                ..usual.ranges
-            },
-            ..usual
-        }
-    }
-
-    /// Takes the range that the cluster has kept, and refuses a request for another.
-    pub(crate) fn follow_pod_range(&mut self, kept: Option<(Ipv4Addr, u8)>) -> Result<(), String> {
-        let asked = std::mem::replace(&mut self.pod_range, kept);
-        let Ranges {
-            pod_network,
-            pod_prefix,
-            ..
-        } = self.server_defaults().ranges;
-        if asked.is_some_and(|asked| asked != (pod_network, pod_prefix)) {
-            return Err(format!(
-                "the cluster keeps its pod range {pod_network}/{pod_prefix}: start without another"
-            ));
-        }
-        self.check_pod_range()
-    }
-
-    /// Refuses an unusable pod range.
-    pub(crate) fn check_pod_range(&self) -> Result<(), String> {
-        let Some((network, prefix)) = self.pod_range else {
-            return Ok(());
-        };
-        let first = u32::from(network);
-        let usual = ServerOptions::default();
-        let common_bits = (first ^ u32::from(usual.ranges.service_network)).leading_zeros();
-        let why = if !(8..=20).contains(&prefix) {
-            "needs a prefix of 8 to 20 bits"
-        } else if first << prefix != 0 {
-            "does not start at its first address"
-        } else if matches!(network.octets()[0], 0 | 127 | 224..) {
-            "has reserved addresses"
-        } else if common_bits >= u32::from(prefix.min(usual.ranges.service_prefix)) {
-            "overlaps the range of Services"
-        } else {
-            return Ok(());
-        };
-        Err(format!("the pod range {network}/{prefix} {why}"))
-    }
-
-    /// The capacity of a real node, with `usual` as the default.
-    pub(crate) fn capacity_or(&self, usual: impl FnOnce() -> Capacity) -> Capacity {
-        let capacity = self.capacity.unwrap_or_else(usual);
-        Capacity {
-            pods: self.max_pods.unwrap_or(capacity.pods),
-            ..capacity
-        }
     }
 }

@@ -1,18 +1,13 @@
 //! The options that make the host a part of its cluster: functions as containers, and tower
 //! services as Services.
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
-use coracle_runtime::canonical_image_name;
+use coracle_member::services;
 use coracle_runtime_function::{BoxError, Context, Function, IntoExitCode};
 use http::{Request, Response};
 use hyper::body::Incoming;
 
-use crate::{ClusterBuilder, services};
-
-/// The most functions of a host. Each name is in an annotation of its Node.
-const FUNCTIONS_MAX: usize = 256;
+use crate::ClusterBuilder;
 
 impl ClusterBuilder {
     /// Registers an async function under an image name. Each start of a container with that image
@@ -51,7 +46,9 @@ impl ClusterBuilder {
     where
         F: Future<Output: IntoExitCode> + Send + 'static,
     {
-        self.functions.push((image.into(), Function::new(function)));
+        self.config
+            .functions
+            .push((image.into(), Function::new(function)));
         self
     }
 
@@ -89,49 +86,10 @@ impl ClusterBuilder {
     {
         let name = name.into();
         let image = services::image(&name);
-        self.services.insert(name);
+        self.config.services.insert(name);
         self.function(image, move |context: Context| {
             let service = service.clone();
             async move { context.serve(services::PORT, service).await }
         })
-    }
-
-    /// The functions by their canonical image names. The error names a function or a Service that
-    /// the node could not run.
-    pub(crate) fn checked_functions(&self) -> Result<BTreeMap<String, Function>, String> {
-        let is_valid = |name: &str| {
-            coracle_api::selector::is_dns_label(name) && name.starts_with(char::is_alphabetic)
-        };
-        if let Some(name) = self.services.iter().find(|name| !is_valid(name)) {
-            return Err(format!(
-                "{name:?} cannot be the name of a Service: at most 63 lower case letters, digits and '-', from a letter on"
-            ));
-        }
-        let mut functions = BTreeMap::new();
-        for (image, function) in &self.functions {
-            let name = canonical_image_name(image)
-                .map_err(|why| format!("the function {image:?} needs an image name: {why}"))?;
-            if self
-                .images
-                .iter()
-                .any(|other| canonical_image_name(&other.name).as_ref() == Ok(&name))
-            {
-                return Err(format!(
-                    "{image:?} names both a function and a WebAssembly image"
-                ));
-            }
-            if self.nodes == Some(0) {
-                return Err(format!(
-                    "the function {image:?} needs a real node: leave out `nodes(0)`"
-                ));
-            }
-            functions.insert(name, function.clone());
-        }
-        if functions.len() > FUNCTIONS_MAX {
-            return Err(format!(
-                "a host has at most {FUNCTIONS_MAX} functions and services"
-            ));
-        }
-        Ok(functions)
     }
 }

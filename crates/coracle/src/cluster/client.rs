@@ -1,16 +1,12 @@
 //! The `kube::Client`s of a cluster, which call a member's router without a socket.
 
 use std::convert::Infallible;
-use std::sync::Arc;
+use std::fmt;
 
-use coracle_api::UserInfo;
-use coracle_engine::unavailable;
 use coracle_raft::MemberId;
+use coracle_testing::client::{TestClient, boxed};
 
-use super::servers::Servers;
-use super::spin::SpinDetector;
 use super::{Cluster, ClusterMember, ClusterResult};
-use crate::http::{Trusted, body, respond};
 
 impl Cluster {
     /// A `kube::Client` that talks to the cluster without a socket, as the user `admin`.
@@ -35,56 +31,15 @@ impl Cluster {
     }
 
     fn client_of(&self, member: Option<MemberId>) -> kube::Client {
-        let connector = self.connector();
-        let service = tower::service_fn(move |request| {
+        let connector = self.members.connector();
+        let service = tower::service_fn(move |request: http::Request<kube::client::Body>| {
+            let request = request.map(axum::body::Body::new);
             let connector = connector.clone();
             Box::pin(
                 async move { Ok::<_, Infallible>(connector.send(member, "admin", request).await) },
             )
         });
         kube::Client::new(service, "default")
-    }
-
-    pub(crate) fn connector(&self) -> Connector {
-        Connector {
-            servers: Arc::clone(&self.servers),
-            spin: Arc::clone(&self.spin),
-        }
-    }
-}
-
-/// The way of a client in this process to the members.
-#[derive(Clone, Debug)]
-pub(crate) struct Connector {
-    servers: Arc<Servers>,
-    spin: Arc<SpinDetector>,
-}
-
-impl Connector {
-    /// Sends an administrator's request to one member, or to any.
-    pub(crate) async fn send(
-        &self,
-        member: Option<MemberId>,
-        user: &str,
-        request: http::Request<kube::client::Body>,
-    ) -> http::Response<axum::body::Body> {
-        self.spin.note(|| {
-            let query = crate::http::query(request.uri().query().unwrap_or_default());
-            super::spin::name(request.method().as_str(), request.uri().path(), &query)
-        });
-        let mut request = request.map(axum::body::Body::new);
-        request
-            .extensions_mut()
-            .insert(Trusted(UserInfo::admin(user)));
-        match self.servers.connect(member).await {
-            Ok(server) => respond(server, request).await,
-            Err(refusal) => body::plain(unavailable(&refusal.to_string()).into()),
-        }
-    }
-
-    /// The newest view of the member that answers.
-    pub(crate) fn view(&self) -> coracle_store::View {
-        self.servers.best().replica.view()
     }
 }
 
@@ -99,5 +54,28 @@ impl ClusterMember<'_> {
     /// When the member is not running.
     pub fn client(&self) -> ClusterResult<kube::Client> {
         self.server().map(|_| self.cluster.client_of(Some(self.id)))
+    }
+}
+
+impl Cluster {
+    /// A [`TestClient`] with this user name.
+    pub fn test_client(&self, user: &str) -> TestClient {
+        TestClient::new(self.members.connector(), user)
+    }
+
+    /// Runs a controller with the client of a new [`TestClient`], until that is dropped.
+    ///
+    /// The function's future stands for the controller's process. After a [crash](Fault::crash), a
+    /// panic or a return, the function gets a new client. The old client then sends nothing more,
+    /// even from tasks that the controller has spawned.
+    pub fn controller<F>(
+        &self,
+        user: &str,
+        controller: impl Fn(kube::Client) -> F + Send + Sync + 'static,
+    ) -> TestClient
+    where
+        F: Future<Output: fmt::Debug> + Send + 'static,
+    {
+        self.test_client(user).running(boxed(controller))
     }
 }

@@ -6,12 +6,10 @@ use std::time::SystemTime;
 use coracle_api::resources::{NODES, PODS};
 use coracle_api::{Method, ObjectKey, Request, Status, UserInfo};
 use coracle_base::Timestamp;
-use coracle_engine::NodeSetInput;
 use coracle_runtime::{ContainerId, FAKE_NODE_ANNOTATION};
 use serde_json::{Value, json};
 
-use super::{Cluster, ClusterResult, UNBROKEN};
-use crate::node::News;
+use super::{Cluster, ClusterResult};
 use crate::{Error, ErrorKind};
 
 impl Cluster {
@@ -58,7 +56,8 @@ impl Cluster {
     #[track_caller]
     fn set_link(&self, from: u64, to: u64, delivers: bool) {
         assert!(from != to, "member {from} has no link to itself");
-        self.process
+        self.members
+            .process
             .peers
             .set_link(self.member(from).id, self.member(to).id, delivers);
     }
@@ -81,14 +80,19 @@ impl Cluster {
                 "the time must lie between 1970 and 2200",
             )
         })?;
-        if !self.process.clock.set_wall(Timestamp::EPOCH + since) {
+        if !self
+            .members
+            .process
+            .clock
+            .set_wall(Timestamp::EPOCH + since)
+        {
             return Err(Error::new(
                 ErrorKind::Invalid,
                 "only a virtual clock can be set",
             ));
         }
         // Each member steps, and quiescent ones wake.
-        self.process.peers.links_changed();
+        self.members.process.peers.links_changed();
         Ok(())
     }
 
@@ -165,26 +169,13 @@ impl Cluster {
         };
         let containers: Vec<_> = running.map(id).collect();
         let node = text(&object["spec"]["nodeName"]);
-        if containers.is_empty() || self.process.peers.elsewhere(&node).is_some() {
+        if containers.is_empty() || self.members.process.peers.elsewhere(&node).is_some() {
             return Err(Error::new(
                 ErrorKind::Invalid,
                 format!("pod {pod} runs no container in this process"),
             ));
         }
-        for nodes in self
-            .members
-            .read()
-            .expect(UNBROKEN)
-            .values()
-            .filter_map(|member| member.nodes.as_ref())
-        {
-            for container in &containers {
-                let _ = nodes.send(News::Input(NodeSetInput::Kill(
-                    node.as_str().into(),
-                    container.clone(),
-                )));
-            }
-        }
+        self.members.kill_containers(&node, &containers);
         Ok(())
     }
 

@@ -3,16 +3,16 @@
 use std::time::Duration;
 
 use coracle_api::{ObjectKey, UserInfo};
+use coracle_manifest::caller::{Caller, Interrupted};
+use coracle_manifest::condition::{Condition, Progress};
+use coracle_manifest::options::ApplyOptions;
+use coracle_manifest::report::Applied;
+use coracle_manifest::run::{Run, Verb};
+use coracle_manifest::{IntoManifest, Manifest};
 use coracle_store::View;
 
 use super::{Cluster, ClusterResult, diagnosis};
-use crate::condition::{Condition, Progress};
-use crate::error::{Error, ErrorKind};
-use crate::manifest::caller::{Caller, Interrupted};
-use crate::manifest::options::ApplyOptions;
-use crate::manifest::report::Applied;
-use crate::manifest::run::{Run, Verb};
-use crate::manifest::{IntoManifest, Manifest};
+use crate::{Error, ErrorKind};
 
 impl Cluster {
     /// Applies a text, a file, a folder or a typed object ([`IntoManifest`]), and ends where
@@ -115,7 +115,7 @@ impl Cluster {
     }
 
     fn caller(&self) -> Caller {
-        crate::http::caller(&self.server(), UserInfo::admin("admin"))
+        coracle_server::http::caller(&self.server(), UserInfo::admin("admin"))
     }
 
     async fn run(
@@ -233,7 +233,7 @@ impl Cluster {
                 format!("{object} will not be {goal}: {why}"),
             ),
             Ok(_) => return Ok(()),
-            Err(Interrupted::Stopped) => return Err(self.why_stopped()),
+            Err(Interrupted::Stopped) => return Err(self.members.why_stopped()),
             Err(Interrupted::Timeout) => (
                 ErrorKind::Timeout,
                 format!("{object} is not {goal} within {} s", timeout.as_secs_f32()),

@@ -1,0 +1,154 @@
+//! The driver's part of the signers: it reads X.509, and has the authority's key and the system's
+//! randomness.
+
+mod certificate;
+
+use std::sync::Arc;
+
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use coracle_api::Revision;
+use coracle_apiserver::X509Parser;
+use coracle_engine::member_controller::{Issue, Requested, Signer, TokenSecrets};
+use coracle_replica::reconciler::Reconciler;
+use coracle_replica::replica::Replica;
+use futures_util::stream;
+use serde_json::Value;
+use x509_parser::prelude::{FromDer as _, GeneralName, ParsedExtension, X509CertificationRequest};
+
+use crate::keyring::Keyring;
+use crate::tls::{Authority, CERTIFICATE_DAYS};
+
+/// The parser that the API server validates with.
+pub const PARSER: X509Parser = X509Parser {
+    request_names: |der, group| Ok(organizations(&parse(der)?).contains(&group)),
+    check_certificate: |der| {
+        x509_parser::parse_x509_certificate(der)
+            .map(drop)
+            .map_err(|error| format!("x509: {error}"))
+    },
+};
+
+/// Runs until the member stops.
+pub async fn run(reconciler: Reconciler, keyring: Arc<Keyring>, replica: Arc<Replica>) {
+    let sign = |asked: Issue| {
+        issue(
+            &keyring.identity().authority,
+            replica.view().revision(),
+            &asked,
+        )
+    };
+    reconciler
+        .run(Signer { parse: requested }, stream::empty(), |asked| {
+            std::future::ready(sign(asked))
+        })
+        .await;
+}
+
+/// Signs the tokens of Secrets until the member stops.
+pub async fn fill_secrets(reconciler: Reconciler, keyring: Arc<Keyring>) {
+    let data = |(namespace, claims): (String, Value)| {
+        let identity = keyring.identity();
+        let token = identity.token_key.sign(&claims).ok()?;
+        let data = [
+            ("ca.crt", &identity.authority.certificate),
+            ("namespace", &namespace),
+            ("token", &token),
+        ];
+        Some(
+            data.into_iter()
+                .map(|(name, text)| (name, BASE64_STANDARD.encode(text)))
+                .collect(),
+        )
+    };
+    reconciler
+        .run(TokenSecrets, stream::empty(), |asked| {
+            std::future::ready(data(asked))
+        })
+        .await;
+}
+
+fn issue(
+    authority: &Authority,
+    revision: Revision,
+    Issue {
+        request,
+        usages,
+        seconds,
+    }: &Issue,
+) -> Result<String, String> {
+    let validity = time::Duration::seconds(*seconds).min(time::Duration::days(CERTIFICATE_DAYS));
+    let usages: Vec<&str> = usages.iter().map(String::as_str).collect();
+    let pem = certificate::issue(authority, &parse(request)?, &usages, validity, revision)
+        .map_err(|error| error.to_string())?;
+    Ok(BASE64_STANDARD.encode(pem))
+}
+
+fn requested(der: &[u8]) -> Result<Requested, String> {
+    let request = parse(der)?;
+    let user = request
+        .certification_request_info
+        .subject
+        .iter_common_name()
+        .next()
+        .and_then(|name| name.as_str().ok());
+    Ok(Requested {
+        user: user.map(str::to_owned),
+        groups: organizations(&request)
+            .into_iter()
+            .map(str::to_owned)
+            .collect(),
+        alternative_names: alternative_names(&request)
+            .into_iter()
+            .map(|(tag, name)| (tag, name.to_vec()))
+            .collect(),
+    })
+}
+
+fn parse(der: &[u8]) -> Result<X509CertificationRequest<'_>, String> {
+    let (_, request) =
+        X509CertificationRequest::from_der(der).map_err(|error| format!("x509: {error}"))?;
+    request
+        .verify_signature()
+        .map_err(|error| format!("x509: {error}"))?;
+    Ok(request)
+}
+
+/// The groups, read as `tls::user_of` reads them from the certificate.
+fn organizations<'a>(request: &'a X509CertificationRequest<'_>) -> Vec<&'a str> {
+    request
+        .certification_request_info
+        .subject
+        .iter_organization()
+        .filter_map(|group| group.as_str().ok())
+        .collect()
+}
+
+/// The requested alternative names of the four types that Kubernetes copies, each with its tag of
+/// RFC 5280.
+fn alternative_names<'a>(request: &'a X509CertificationRequest<'_>) -> Vec<(u64, &'a [u8])> {
+    let mut names = Vec::new();
+    for extension in request.requested_extensions().into_iter().flatten() {
+        let ParsedExtension::SubjectAlternativeName(requested) = extension else {
+            continue;
+        };
+        names.extend(
+            requested
+                .general_names
+                .iter()
+                .filter_map(|name| match name {
+                    GeneralName::RFC822Name(address) => {
+                        Some((Requested::EMAIL, address.as_bytes()))
+                    }
+                    GeneralName::DNSName(host) => Some((Requested::DNS, host.as_bytes())),
+                    GeneralName::URI(uri) => Some((Requested::URI, uri.as_bytes())),
+                    GeneralName::IPAddress(address) => Some((Requested::IP, *address)),
+                    _ => None,
+                }),
+        );
+    }
+    names
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,200 @@
+//! Requests in a user's name. Each passes the member's router, so it is authorized, queued, audited
+//! and counted like the user's own.
+
+use std::time::Duration;
+
+use axum::body::Body;
+use bytes::Bytes;
+use coracle_api::codec::percent;
+use coracle_api::{ObjectKey, Response, Status};
+use coracle_store::View;
+use serde_json::Value;
+use tokio::sync::watch;
+use tower::ServiceExt as _;
+
+/// The bytes of one answer. An aggregated server could send any number.
+const ANSWER_BYTES_MAX: usize = 16 << 20;
+/// How often a request is sent while the answer is 429 with `Retry-After`, and the pause between
+/// two tries.
+const TRIES_MAX: u32 = 5;
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+
+/// Asks for a list without the objects' contents. An aggregated server may not have that form.
+const METADATA_LIST: &str =
+    "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1,application/json";
+
+/// A user at one member.
+#[expect(
+    missing_debug_implementations,
+    reason = "its headers may hold credentials"
+)]
+pub struct Caller {
+    pub router: axum::Router,
+    pub views: watch::Receiver<View>,
+    /// Name the user, and mark a client from outside the process.
+    pub extensions: http::Extensions,
+    /// Carry an impersonation and the user agent.
+    pub headers: http::HeaderMap,
+}
+
+/// A successful answer.
+pub(crate) struct Answer {
+    pub(crate) code: u16,
+    pub(crate) value: Value,
+    pub(crate) warnings: Vec<String>,
+}
+
+/// Why a wait has ended without its result.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Interrupted {
+    Timeout,
+    Stopped,
+}
+
+impl Caller {
+    /// Sends a request. `path` is not encoded yet. The body of a PATCH is a configuration to apply,
+    /// and any other is JSON.
+    pub(crate) async fn send(
+        &self,
+        method: http::Method,
+        path: &str,
+        query: &str,
+        body: Bytes,
+    ) -> Result<Answer, Status> {
+        let mut headers = self.headers.clone();
+        if !body.is_empty() {
+            let media = if method == http::Method::PATCH {
+                "application/apply-patch+yaml"
+            } else {
+                "application/json"
+            };
+            headers.insert(
+                http::header::CONTENT_TYPE,
+                http::HeaderValue::from_static(media),
+            );
+        }
+        self.exchange(method, path, query, headers, body).await
+    }
+
+    async fn exchange(
+        &self,
+        method: http::Method,
+        path: &str,
+        query: &str,
+        headers: http::HeaderMap,
+        body: Bytes,
+    ) -> Result<Answer, Status> {
+        let separator = if query.is_empty() { "" } else { "?" };
+        let uri = format!("{}{separator}{query}", percent::encode(path, "-._~/:"));
+        let mut tries = 1;
+        let (head, body) = loop {
+            let request = http::Request::builder()
+                .method(&method)
+                .uri(&uri)
+                .body(Body::from(body.clone()));
+            let mut request = request.map_err(|error| Status::bad_request(error.to_string()))?;
+            request.extensions_mut().clone_from(&self.extensions);
+            request.headers_mut().clone_from(&headers);
+            let Ok(response) = self.router.clone().oneshot(request).await;
+            if response.status() != 429
+                || !response.headers().contains_key("retry-after")
+                || tries == TRIES_MAX
+            {
+                break response.into_parts();
+            }
+            tries += 1;
+            tokio::time::sleep(RETRY_PAUSE).await;
+        };
+        let bytes = axum::body::to_bytes(body, ANSWER_BYTES_MAX)
+            .await
+            .map_err(Status::internal)?;
+        let response = Response::json(head.status.as_u16(), bytes);
+        if let Some(status) = response.failure() {
+            return Err(Status {
+                code: response.status,
+                ..status
+            });
+        }
+        let warnings = head
+            .headers
+            .get_all(http::header::WARNING)
+            .iter()
+            .map(|warning| {
+                let text = String::from_utf8_lossy(warning.as_bytes());
+                serde_json::from_str(text.trim_start_matches("299 - "))
+                    .unwrap_or_else(|_| text.into_owned())
+            });
+        Ok(Answer {
+            code: response.status,
+            value: response.value(),
+            warnings: warnings.collect(),
+        })
+    }
+
+    pub(crate) async fn get(&self, path: &str, query: &str) -> Result<Value, Status> {
+        self.send(http::Method::GET, path, query, Bytes::new())
+            .await
+            .map(|answer| answer.value)
+    }
+
+    /// The object or document at a path; `None` after a 404.
+    pub(crate) async fn find(&self, path: &str) -> Result<Option<Value>, Status> {
+        match self.get(path, "").await {
+            Err(status) if status.code == 404 => Ok(None),
+            found => found.map(Some),
+        }
+    }
+
+    /// A list whose items may have only their metadata.
+    pub(crate) async fn list_metadata(&self, path: &str, query: &str) -> Result<Value, Status> {
+        let mut headers = self.headers.clone();
+        headers.insert(
+            http::header::ACCEPT,
+            http::HeaderValue::from_static(METADATA_LIST),
+        );
+        self.exchange(http::Method::GET, path, query, headers, Bytes::new())
+            .await
+            .map(|answer| answer.value)
+    }
+
+    /// The sentence of `coracle why`; `None` where the kind has none, or the user may not read the
+    /// object.
+    pub async fn why(&self, key: &ObjectKey) -> Option<String> {
+        let [kind, namespace, name] = [&*key.resource.to_string(), &key.namespace, &key.name]
+            .map(|part| percent::encode(part, ""));
+        let answer = self
+            .get(
+                "/coracle/v1/why",
+                &format!("kind={kind}&namespace={namespace}&name={name}"),
+            )
+            .await;
+        answer.ok()?["cause"].as_str().map(str::to_owned)
+    }
+
+    pub fn view(&self) -> View {
+        self.views.borrow().clone()
+    }
+
+    /// Waits until `look` finds something in the member's state. It looks at least once.
+    pub async fn until<T>(
+        &self,
+        timeout: Duration,
+        mut look: impl FnMut(&View) -> Option<T>,
+    ) -> Result<T, Interrupted> {
+        let mut views = self.views.clone();
+        let found = async {
+            loop {
+                // A borrowed view would stop the brain while `look` runs.
+                let view = views.borrow_and_update().clone();
+                if let Some(found) = look(&view) {
+                    return Ok(found);
+                }
+                drop(view);
+                views.changed().await.map_err(|_| Interrupted::Stopped)?;
+            }
+        };
+        tokio::time::timeout(timeout, found)
+            .await
+            .unwrap_or(Err(Interrupted::Timeout))
+    }
+}

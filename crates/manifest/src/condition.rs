@@ -1,0 +1,529 @@
+//! The conditions that a program can wait for, and the readiness of each kind.
+
+use std::fmt;
+use std::sync::Arc;
+
+use coracle_api::json::{
+    items, text, {self},
+};
+use coracle_api::resources::{ENDPOINT_SLICES, SERVICES};
+use coracle_api::schema::Shape;
+use coracle_api::typed::{Job, Pod, Workload};
+use coracle_api::{GroupResource, ObjectKey, Registry, Resource};
+use coracle_store::View;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+/// The types of conditions that Kubernetes defines, by kind.
+const TYPES: [(&str, &str); 15] = [
+    ("APIService", "Available"),
+    ("CertificateSigningRequest", "Approved Denied Failed"),
+    (
+        "CustomResourceDefinition",
+        "Established NamesAccepted NonStructuralSchema Terminating KubernetesAPIApprovalPolicyConformant",
+    ),
+    ("Deployment", "Available Progressing ReplicaFailure"),
+    ("FlowSchema", "Dangling"),
+    (
+        "HorizontalPodAutoscaler",
+        "AbleToScale ScalingActive ScalingLimited ScaledToZero",
+    ),
+    (
+        "Job",
+        "Complete Failed Suspended FailureTarget SuccessCriteriaMet",
+    ),
+    (
+        "Namespace",
+        "NamespaceContentRemaining NamespaceFinalizersRemaining NamespaceDeletionContentFailure NamespaceDeletionDiscoveryFailure",
+    ),
+    (
+        "Node",
+        "Ready MemoryPressure DiskPressure PIDPressure NetworkUnavailable",
+    ),
+    ("PersistentVolumeClaim", "Resizing FileSystemResizePending"),
+    (
+        "Pod",
+        "Ready ContainersReady Initialized PodScheduled PodReadyToStartContainers DisruptionTarget PodResizePending PodResizeInProgress AllContainersRestarting",
+    ),
+    ("PodDisruptionBudget", "DisruptionAllowed"),
+    ("ReplicaSet", "ReplicaFailure"),
+    ("ReplicationController", "ReplicaFailure"),
+    ("ServiceCIDR", "Ready"),
+];
+const WORKLOADS: [&str; 5] = [
+    "Deployment",
+    "StatefulSet",
+    "DaemonSet",
+    "ReplicaSet",
+    "ReplicationController",
+];
+
+/// What `Cluster::wait_for` waits for.
+///
+/// A text converts into a condition. It is the name of a variant, or else [`Self::Status`].
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread", start_paused = true)]
+/// # async fn main() -> coracle::ClusterResult<()> {
+/// # use std::time::Duration;
+/// # let cluster = coracle::Cluster::builder().clock(coracle::ClusterClock::Virtual).fake_nodes(1).start().await?;
+/// use coracle::{Condition, ErrorKind};
+/// use k8s_openapi::api::core::v1::Pod;
+///
+/// cluster.apply("{apiVersion: v1, kind: Pod, metadata: {name: web}, spec: {containers: [{name: c, image: web}]}}").await?;
+/// let minute = Duration::from_mins(1);
+/// cluster.wait_for("pod/web", Condition::Ready, minute).await?;
+/// cluster.wait_for("pod/web", "phase=Running", minute).await?;
+/// let has_address = Condition::when(|pod: &Pod| pod.status.as_ref().is_some_and(|status| status.pod_ip.is_some()));
+/// cluster.wait_for("pod/web", has_address, minute).await?;
+///
+/// let typo = cluster.wait_for("pod/web", "phase=Runing", minute).await.unwrap_err(); // at once
+/// assert_eq!(typo.kind(), ErrorKind::Invalid);
+/// # Ok(()) }
+/// ```
+#[derive(Clone)]
+#[non_exhaustive]
+pub enum Condition {
+    /// The object exists.
+    Exists,
+    /// The object does its work. A workload is [rolled out](Self::RolledOut), a Service has a ready
+    /// endpoint, and a claim is bound. A definition is established, a namespace is active, and an
+    /// APIService is available. A pod, a node or a custom object has the condition `Ready`.
+    Ready,
+    /// All pods of a Deployment, StatefulSet, DaemonSet, ReplicaSet or ReplicationController are up
+    /// to date and available.
+    RolledOut,
+    /// A Job has completed, or a pod has succeeded. A custom object has the condition `Complete`.
+    Complete,
+    /// The object is gone, or another one has taken its name.
+    Deleted,
+    /// A condition of the status (`Available`, `Progressing=False`), or a field of it
+    /// (`phase=Running`, `readyReplicas=3`). The status must be about the object's current
+    /// generation.
+    Status(String),
+    /// A test of the object's JSON. An error ends the wait. [`Self::when`] makes one.
+    When(Arc<Test>),
+}
+
+type Test = dyn Fn(&Value) -> Result<bool, serde_json::Error> + Send + Sync;
+
+/// How far an object is from a condition.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Progress {
+    Met,
+    Pending,
+    /// The object does not meet it and nothing is wrong: it stays as it is until someone acts. Only
+    /// an apply that waits tells this case apart.
+    AtRest(&'static str),
+    /// The object will never meet it, for this reason.
+    Failed(String),
+}
+
+impl From<bool> for Progress {
+    fn from(is_met: bool) -> Self {
+        if is_met { Self::Met } else { Self::Pending }
+    }
+}
+
+impl Condition {
+    /// The object exists and passes a test. `K` is its type, such as `Pod` of `k8s-openapi`, or
+    /// `serde_json::Value`.
+    pub fn when<K: DeserializeOwned>(test: impl Fn(&K) -> bool + Send + Sync + 'static) -> Self {
+        Self::When(Arc::new(move |object| {
+            K::deserialize(object).map(|object| test(&object))
+        }))
+    }
+
+    /// Refuses a condition that no object of this resource can meet. `object` may show conditions
+    /// that Kubernetes does not define.
+    #[doc(hidden)]
+    pub fn check(
+        &self,
+        registry: &Registry,
+        resource: &Resource,
+        object: &Value,
+    ) -> Result<(), String> {
+        let kind = &*resource.gvk.kind;
+        let builtin = builtin_kind(&resource.group_resource);
+        let fits = match self {
+            Self::Exists | Self::Deleted | Self::When(_) => true,
+            Self::Status(wanted) => return check_status(wanted, registry, resource, object),
+            Self::RolledOut => WORKLOADS.contains(&&*builtin),
+            _ if builtin.is_empty() => {
+                return check_status(&self.to_string(), registry, resource, object);
+            }
+            Self::Complete => matches!(kind, "Job" | "Pod"),
+            Self::Ready => kind == "Service" || readiness(kind, &Value::Null).is_some(),
+        };
+        let others = if kind == "Job" {
+            "Complete, Exists or Deleted"
+        } else {
+            "Exists, Deleted or a part of its status"
+        };
+        if fits {
+            Ok(())
+        } else {
+            Err(format!(
+                "the kind {kind} is never {self}; wait for {others}"
+            ))
+        }
+    }
+
+    /// The progress of an object that exists.
+    #[doc(hidden)]
+    pub fn progress(&self, view: &View, key: &ObjectKey, object: &Value) -> Progress {
+        let kind = builtin_kind(&key.resource);
+        match self {
+            Self::Exists => Progress::Met,
+            Self::Deleted => Progress::Pending,
+            Self::Ready if key.resource == SERVICES => has_endpoint(view, key, object).into(),
+            Self::Ready | Self::RolledOut => {
+                readiness(&kind, object).unwrap_or_else(|| has(object, "Ready").into())
+            }
+            Self::Complete => completion(&kind, object),
+            Self::Status(wanted) => {
+                // A built-in kind omits a count of zero.
+                let is_zero = |field| {
+                    !kind.is_empty()
+                        && object["status"].is_object()
+                        && object["status"][field].is_null()
+                };
+                (has(object, wanted)
+                    || wanted.strip_suffix("=0").is_some_and(is_zero) && is_current(object))
+                .into()
+            }
+            Self::When(test) => test(object).map_or_else(
+                |error| Progress::Failed(format!("The object is not of the test's type: {error}.")),
+                Progress::from,
+            ),
+        }
+    }
+}
+
+impl From<&str> for Condition {
+    fn from(text: &str) -> Self {
+        let named = [
+            Self::Exists,
+            Self::Ready,
+            Self::RolledOut,
+            Self::Complete,
+            Self::Deleted,
+        ];
+        named
+            .into_iter()
+            .find(|named| named.to_string() == text)
+            .unwrap_or_else(|| Self::Status(text.into()))
+    }
+}
+
+impl From<&String> for Condition {
+    fn from(text: &String) -> Self {
+        text.as_str().into()
+    }
+}
+
+impl From<String> for Condition {
+    fn from(text: String) -> Self {
+        text.as_str().into()
+    }
+}
+
+impl fmt::Display for Condition {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Exists => "Exists",
+            Self::Ready => "Ready",
+            Self::RolledOut => "RolledOut",
+            Self::Complete => "Complete",
+            Self::Deleted => "Deleted",
+            Self::Status(text) => text,
+            Self::When(_) => "as the test wants it",
+        })
+    }
+}
+
+impl fmt::Debug for Condition {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
+
+/// The progress of an object after an apply that waits. A kind without readiness has nothing to
+/// wait for.
+pub fn of_applied(resource: &GroupResource, object: &Value) -> Progress {
+    let kind = builtin_kind(resource);
+    let progress = match &*kind {
+        "Job" => completion(&kind, object),
+        "Pod" if object["status"]["phase"] == "Succeeded" => Progress::Met,
+        "" if json::condition(object, "Ready").is_null() => is_current(object).into(),
+        "" => has(object, "Ready").into(),
+        _ => readiness(&kind, object).unwrap_or(Progress::Met),
+    };
+    match rest(&kind, object) {
+        Some(why) if progress == Progress::Pending => Progress::AtRest(why),
+        _ => progress,
+    }
+}
+
+/// How far a Job or a pod had come when it was deleted.
+pub(crate) fn of_deleted(resource: &GroupResource, object: &Value) -> Progress {
+    completion(&builtin_kind(resource), object)
+}
+
+/// Why an object's own `spec` keeps it from making progress.
+fn rest(kind: &str, object: &Value) -> Option<&'static str> {
+    match kind {
+        "Job" if Job(object).spec().suspend() == Some(true) => Some("the Job is suspended"),
+        "Job" if Job(object).spec().parallelism() == Some(0) => {
+            Some("the Job has a parallelism of 0")
+        }
+        "Deployment" if Workload(object).spec().paused() => Some("the rollout is paused"),
+        "Pod" if !Pod(object).spec().scheduling_gates().is_empty() => {
+            Some("the pod has scheduling gates")
+        }
+        _ => None,
+    }
+}
+
+/// A sentence about an object that `why` does not explain.
+pub(crate) fn describe(object: Option<&Value>) -> String {
+    let Some(object) = object else {
+        return "The object does not exist.".into();
+    };
+    let conditions = items(&object["status"], "conditions");
+    let is_deleted = !object["metadata"]["deletionTimestamp"].is_null();
+    let finalizers = json::strings(&object["metadata"], "finalizers");
+    match conditions
+        .iter()
+        .find(|one| (one["status"] == "True") == is_deleted)
+    {
+        _ if is_deleted && !finalizers.is_empty() => {
+            format!("Finalizers hold the object: {}.", finalizers.join(", "))
+        }
+        Some(one) => {
+            format!(
+                "The condition {} is {}. {}",
+                text(one, "type"),
+                text(one, "status"),
+                text(one, "message")
+            )
+        }
+        None if is_deleted => "The deletion is under way.".into(),
+        None => "The object's controller has not reported its state.".into(),
+    }
+}
+
+/// Empty for a custom resource, whose kind may have the name of a built-in one.
+fn builtin_kind(resource: &GroupResource) -> std::borrow::Cow<'static, str> {
+    coracle_api::resources::kind_of(resource)
+        .map(|gvk| gvk.kind)
+        .unwrap_or_default()
+}
+
+/// `None` for a kind without readiness of its own.
+fn readiness(kind: &str, object: &Value) -> Option<Progress> {
+    let wanted = match kind {
+        "Pod" => return Some(end_of_pod(object).unwrap_or_else(|| has(object, "Ready").into())),
+        "Node" | "ServiceCIDR" => "Ready",
+        "PersistentVolumeClaim" => "phase=Bound",
+        "Namespace" => "phase=Active",
+        "CustomResourceDefinition" => "Established",
+        "APIService" => "Available",
+        _ if !WORKLOADS.contains(&kind) => return None,
+        _ if coracle_why::is_rolled_out(kind, object) => return Some(Progress::Met),
+        _ if is_current(object)
+            && json::condition(object, "Progressing")["reason"] == "ProgressDeadlineExceeded" =>
+        {
+            return Some(Progress::Failed(
+                "The rollout has exceeded its progress deadline.".into(),
+            ));
+        }
+        _ => return Some(Progress::Pending),
+    };
+    Some(has(object, wanted).into())
+}
+
+fn completion(kind: &str, object: &Value) -> Progress {
+    match kind {
+        "Pod" if object["status"]["phase"] == "Succeeded" => Progress::Met,
+        "Pod" => end_of_pod(object).unwrap_or(Progress::Pending),
+        "Job" if has(object, "Failed") => Progress::Failed("The Job has failed.".into()),
+        _ => has(object, "Complete").into(),
+    }
+}
+
+/// The failure for a pod that has ended. A StatefulSet replaces its pod under the same name.
+fn end_of_pod(pod: &Value) -> Option<Progress> {
+    let phase = text(&pod["status"], "phase");
+    let returns = items(&pod["metadata"], "ownerReferences")
+        .iter()
+        .any(|owner| owner["kind"] == "StatefulSet");
+    let stays = !returns && pod["metadata"]["deletionTimestamp"].is_null();
+    (stays && matches!(phase, "Succeeded" | "Failed"))
+        .then(|| Progress::Failed(format!("The pod has ended in the phase {phase}.")))
+}
+
+fn has_endpoint(view: &View, key: &ObjectKey, service: &Value) -> bool {
+    let slices = view.list(&ENDPOINT_SLICES, Some(&key.namespace));
+    let mut own = slices.filter(|slice| {
+        slice
+            .metadata()
+            .labels
+            .get("kubernetes.io/service-name")
+            .is_some_and(|name| **name == *key.name)
+    });
+    service["spec"]["type"] == "ExternalName"
+        || own.any(|slice| {
+            items(&slice.value(None), "endpoints")
+                .iter()
+                .any(|one| one["conditions"]["ready"] != false)
+        })
+}
+
+fn is_current(object: &Value) -> bool {
+    let generation = json::number(&object["metadata"], "generation");
+    object["status"]["observedGeneration"]
+        .as_i64()
+        .is_none_or(|observed| observed >= generation)
+}
+
+/// Whether an object has a condition (`Available`, `Available=False`) or a status field of a value
+/// (`phase=Running`).
+fn has(object: &Value, condition: &str) -> bool {
+    let (name, wanted) = condition.split_once('=').unwrap_or((condition, "True"));
+    let status = &object["status"];
+    let generation = json::number(&object["metadata"], "generation");
+    let is_it = |condition: &Value| {
+        let is_current = condition["observedGeneration"]
+            .as_i64()
+            .is_none_or(|observed| observed >= generation);
+        condition["type"] == name
+            && condition["status"] == wanted
+            && (is_current || status["observedGeneration"].is_i64())
+    };
+    let is_field = match &status[name] {
+        Value::String(text) => text == wanted,
+        Value::Null => false,
+        other => serde_json::from_str::<Value>(wanted).is_ok_and(|wanted| wanted == *other),
+    };
+    is_current(object) && (is_field || items(status, "conditions").iter().any(is_it))
+}
+
+/// A field of a kind's status.
+struct Field {
+    name: String,
+    /// Whether its values are not texts, so that a wanted one must be JSON.
+    is_json: bool,
+    /// All its values; empty if it may have any.
+    values: Vec<String>,
+}
+
+/// The fields of a kind's status; `None` if it may have any.
+fn status_fields(registry: &Registry, resource: &Resource) -> Option<Vec<Field>> {
+    let Some(definition) = registry.definition(&resource.group_resource) else {
+        let schema = registry.schema();
+        let status = schema
+            .get(resource.type_id)
+            .fields
+            .get("status")
+            .map(|status| &status.shape);
+        let Some(Shape::Object(status)) = status else {
+            return Some(Vec::new());
+        };
+        let fields = schema.get(*status).fields.values().map(|field| Field {
+            name: field.name.clone(),
+            is_json: matches!(
+                field.shape,
+                Shape::Integer { .. } | Shape::Boolean | Shape::List(_) | Shape::Object(_)
+            ),
+            values: field.enumeration.clone(),
+        });
+        return Some(fields.collect());
+    };
+    let definition = definition.object.value(None);
+    let versions = items(&definition["spec"], "versions");
+    let root =
+        &versions.iter().find(|version| version["storage"] == true)?["schema"]["openAPIV3Schema"];
+    let status = &root["properties"]["status"];
+    let around = if status.is_null() { root } else { status };
+    if around["x-kubernetes-preserve-unknown-fields"] == true
+        || !around["additionalProperties"].is_null()
+    {
+        return None;
+    }
+    let fields = json::entries(status, "properties").map(|(name, field)| Field {
+        name: name.clone(),
+        is_json: field["type"].as_str().is_some_and(|kind| kind != "string"),
+        values: json::strings(field, "enum"),
+    });
+    Some(fields.collect())
+}
+
+fn check_status(
+    wanted: &str,
+    registry: &Registry,
+    resource: &Resource,
+    object: &Value,
+) -> Result<(), String> {
+    let (name, value) = wanted.split_once('=').unwrap_or((wanted, "True"));
+    let kind = &*resource.gvk.kind;
+    let Some(fields) = status_fields(registry, resource) else {
+        return Ok(());
+    };
+    if let Some(Field {
+        is_json, values, ..
+    }) = fields.iter().find(|field| field.name == name)
+    {
+        if !values.is_empty() && !values.iter().any(|known| known == value) {
+            return Err(format!(
+                "status.{name} of the kind {kind} is never {value:?}; it is one of {}",
+                values.join(", ")
+            ));
+        }
+        if !wanted.contains('=') || *is_json && serde_json::from_str::<Value>(value).is_err() {
+            return Err(format!(
+                "status.{name} of the kind {kind} needs a value of its type, as in readyReplicas=3"
+            ));
+        }
+        return Ok(());
+    }
+    let is_custom = resource.type_id.is_custom();
+    let types = TYPES
+        .iter()
+        .find(|(known, _)| *known == kind && !is_custom)
+        .map_or("", |(_, types)| types);
+    let mut shown = items(&object["status"], "conditions")
+        .iter()
+        .chain(items(&object["spec"], "readinessGates"));
+    // Other programs add conditions to built-in kinds under a domain, and a definition does not
+    // list its own.
+    let may_have = name.contains('/')
+        || is_custom && name.starts_with(char::is_uppercase)
+        || types
+            .split(' ')
+            .any(|known| known == name && !name.is_empty())
+        || shown.any(|one| one["type"] == name || one["conditionType"] == name);
+    if may_have && fields.iter().any(|field| field.name == "conditions") {
+        let is_status = matches!(value, "True" | "False" | "Unknown");
+        return is_status
+            .then_some(())
+            .ok_or_else(|| format!("the condition {name} is True, False or Unknown"));
+    }
+    let fields = fields
+        .iter()
+        .filter(|field| field.name != "conditions")
+        .map(|field| format!("{}=", field.name));
+    let known: Vec<String> = types
+        .split_terminator(' ')
+        .map(str::to_owned)
+        .chain(fields)
+        .collect();
+    let known = if known.is_empty() {
+        "none".into()
+    } else {
+        known.join(", ")
+    };
+    Err(format!(
+        "the kind {kind} has no condition or status field {name:?}; it has: {known}"
+    ))
+}

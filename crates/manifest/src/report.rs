@@ -1,0 +1,246 @@
+//! What became of the objects of a manifest.
+
+use std::fmt;
+
+use coracle_api::Status;
+use coracle_replica::{Error, ErrorKind, Location};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+/// The characters of a warning or a message in a line.
+const LINE_MAX: usize = 2000;
+/// The incurable refusals after which a check stops. Also the refusals of a round, and the failed
+/// waits, that get a full explanation.
+pub(super) const FAILURES_MAX: usize = 20;
+
+/// What a call did to one object of a manifest.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread", start_paused = true)]
+/// # async fn main() -> coracle::ClusterResult<()> {
+/// # let cluster = coracle::Cluster::builder().clock(coracle::ClusterClock::Virtual).start().await?;
+/// use coracle::ApplyOutcome;
+///
+/// let notes = "{apiVersion: v1, kind: ConfigMap, metadata: {name: notes}}";
+/// assert_eq!(cluster.apply(notes).await?[0].outcome, ApplyOutcome::Created);
+/// assert_eq!(cluster.apply(notes).await?[0].outcome, ApplyOutcome::Unchanged);
+/// # Ok(()) }
+/// ```
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum ApplyOutcome {
+    /// The object is new.
+    Created,
+    /// The object has changed.
+    Configured,
+    /// The object had this content already.
+    Unchanged,
+    /// The deletion has begun. Finalizers and grace periods may keep the object for a while.
+    Deleted,
+    /// The object has left the manifest, and its deletion has begun
+    /// (`ApplyOptions::prune`).
+    Pruned,
+    /// There was no such object to delete.
+    Absent,
+    /// The API server refused the object.
+    Refused,
+    /// The call did not write the object, because the API server refused another. Or it did not
+    /// prune it, and a warning says why.
+    Skipped,
+}
+
+/// One object of a manifest after a call. It prints as kubectl's line, such as
+/// `deployment.apps/web created`.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread", start_paused = true)]
+/// # async fn main() -> coracle::ClusterResult<()> {
+/// # let cluster = coracle::Cluster::builder().clock(coracle::ClusterClock::Virtual).start().await?;
+/// let applied = cluster.apply("{apiVersion: v1, kind: Service, metadata: {name: web}, spec: {ports: [{port: 80}]}}").await?;
+/// assert_eq!(applied[0].to_string(), "service/web created");
+/// assert!(applied[0].object["spec"]["clusterIP"].is_string());
+/// # Ok(()) }
+/// ```
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+#[non_exhaustive]
+pub struct Applied {
+    /// The object's position in the manifest, from zero. The former members of an ApplySet count on
+    /// from its end.
+    pub index: usize,
+    /// Its `apiVersion`.
+    pub api_version: String,
+    /// Its kind.
+    pub kind: String,
+    /// Its namespace; `None` for a cluster-scoped object.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub namespace: Option<String>,
+    /// Its name.
+    pub name: String,
+    /// What the call did, or would do without a dry run.
+    pub outcome: ApplyOutcome,
+    /// Whether the call was a dry run.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub dry_run: bool,
+    /// The API server's warnings, repeated keys, and the reason why a dry run could not check the
+    /// object.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
+    /// The object as the API server returned it. Null after a deletion, and where a dry run could
+    /// not check it.
+    #[serde(skip)]
+    pub object: Value,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[doc(hidden)]
+    pub location: Option<Location>,
+    /// The refusal.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[doc(hidden)]
+    pub status: Option<Status>,
+    /// Why the wait for the object failed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) unready: Option<String>,
+}
+
+impl Applied {
+    /// `deployment.apps/web`, as kubectl names objects.
+    pub(crate) fn title(&self) -> String {
+        let group = self
+            .api_version
+            .split_once('/')
+            .map(|(group, _)| format!(".{group}"))
+            .unwrap_or_default();
+        one_line(&format!(
+            "{}{group}/{}",
+            self.kind.to_lowercase(),
+            self.name
+        ))
+    }
+}
+
+impl fmt::Display for Applied {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "{} {}",
+            self.title(),
+            format!("{:?}", self.outcome).to_lowercase()
+        )?;
+        if let Some(status) = &self.status {
+            self.location
+                .iter()
+                .try_for_each(|location| write!(f, ": {location}"))?;
+            write!(f, ": {}", one_line(&status.message))
+        } else if let Some(why) = &self.unready {
+            let is_deleted = matches!(self.outcome, ApplyOutcome::Deleted | ApplyOutcome::Pruned);
+            write!(
+                f,
+                ", but not {}: {why}",
+                if is_deleted { "gone" } else { "ready" }
+            )
+        } else if self.dry_run {
+            f.write_str(" (dry run)")
+        } else {
+            Ok(())
+        }
+    }
+}
+
+/// A text without line breaks and control characters, of a bounded length.
+pub(crate) fn one_line(text: &str) -> String {
+    let words = text
+        .split(|letter: char| letter == ' ' || letter.is_control())
+        .filter(|word| !word.is_empty());
+    words
+        .flat_map(|word| " ".chars().chain(word.chars()))
+        .skip(1)
+        .take(LINE_MAX)
+        .collect()
+}
+
+/// The answer to a call with a manifest.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Report {
+    /// The HTTP status: 200, that of the first refusal, 424 if an object has failed for good, or
+    /// 504 after a wait in vain.
+    pub code: u16,
+    /// What went wrong with the call as a whole.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub message: String,
+    /// The objects in the order of their first attempts.
+    #[serde(default)]
+    pub objects: Vec<Applied>,
+    /// The place of a mistake that kept the server from reading the manifest.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub location: Option<Location>,
+    /// A refusal that is about no object of the manifest, but about its ApplySet.
+    #[serde(skip)]
+    pub(crate) status: Option<Status>,
+}
+
+impl Report {
+    /// The code for an object that will never be ready.
+    pub(crate) const FAILED: u16 = 424;
+
+    /// A report without objects.
+    pub(crate) fn new(code: u16, message: String) -> Self {
+        Self {
+            code,
+            message,
+            objects: Vec::new(),
+            location: None,
+            status: None,
+        }
+    }
+
+    /// The report of a refusal that is about the ApplySet. `consequence` says what became of the
+    /// objects.
+    pub(crate) fn refused(status: Status, consequence: &str) -> Self {
+        let report = Self::new(
+            status.code,
+            format!("{}; {consequence}", one_line(&status.message)),
+        );
+        Self {
+            status: Some(status),
+            ..report
+        }
+    }
+
+    /// A line for each object, each followed by its warnings.
+    pub fn lines(&self) -> impl Iterator<Item = String> {
+        self.objects.iter().flat_map(|object| {
+            let warnings = object
+                .warnings
+                .iter()
+                .map(|warning| format!("  warning: {warning}"));
+            std::iter::once(object.to_string()).chain(warnings)
+        })
+    }
+
+    /// The objects, or an error that begins with those that failed.
+    pub fn into_result(self) -> Result<Vec<Applied>, Error> {
+        if self.code == 200 {
+            return Ok(self.objects);
+        }
+        let failed = self
+            .objects
+            .iter()
+            .filter(|object| object.status.is_some() || object.unready.is_some());
+        let message = failed
+            .clone()
+            .map(Applied::to_string)
+            .chain([self.message])
+            .collect::<Vec<_>>()
+            .join("\n");
+        let first = failed.clone().next();
+        let status = first.and_then(|first| first.status.clone()).or(self.status);
+        let kind = match self.code {
+            _ if status.is_some() => ErrorKind::Api,
+            Self::FAILED => ErrorKind::Failed,
+            503 => ErrorKind::Stopped,
+            _ => ErrorKind::Timeout,
+        };
+        Err(Error::new(kind, message).about(status, first.and_then(|first| first.location.clone())))
+    }
+}

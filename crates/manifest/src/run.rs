@@ -1,0 +1,209 @@
+//! Applies or deletes a manifest: a dry run of every object, the writes, the pruning and the wait.
+//! Every way to apply a manifest ends here.
+
+use super::apply_set::ApplySet;
+use super::caller::Caller;
+use super::item::{
+    Action, Item, {self},
+};
+use super::options::ApplyOptions;
+use super::pass::Pass;
+use super::prune::Leftovers;
+use super::refusal::Obstacle;
+use super::report::Report;
+use super::{Manifest, wait};
+
+/// What to do with a manifest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Verb {
+    /// Server-side apply.
+    Apply,
+    /// Deletion, with the dependents in the background.
+    Delete,
+}
+
+/// One call with a manifest.
+#[expect(
+    missing_debug_implementations,
+    reason = "its caller may hold credentials"
+)]
+pub struct Run<'a> {
+    pub caller: &'a Caller,
+    pub verb: Verb,
+    pub options: &'a ApplyOptions,
+    /// Whether to fill [`Applied::object`](super::report::Applied::object). A small manifest can
+    /// name many large objects, so a remote client gets none.
+    pub keeps_objects: bool,
+}
+
+/// How far the objects of a call have come.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Reached {
+    Check,
+    Writes,
+}
+
+impl Run<'_> {
+    /// Takes the manifest through all steps. The error is a mistake in the options, or an empty
+    /// manifest.
+    pub async fn report(&self, manifest: &Manifest) -> Result<Report, String> {
+        self.options.check(self.verb == Verb::Delete)?;
+        if manifest.is_empty() {
+            return Err("the manifest has no objects".into());
+        }
+        let mut set = None;
+        if let Some(parent) = &self.options.apply_set {
+            match ApplySet::open(self.caller, parent, self.options.namespace.as_deref()).await {
+                Ok(opened) => set = Some(opened),
+                Err(status) => return Ok(Report::refused(status, "nothing was changed")),
+            }
+        }
+        let mut items = self.items(manifest);
+        let reached = self.send(&mut items, set.as_mut()).await;
+        let report = match (refusals(&items, reached), set) {
+            (Some(report), _) => with_objects(report, items),
+            (None, Some(set)) => self.prune(items, set, reached).await,
+            (None, None) => self.wait(items).await,
+        };
+        Ok(report)
+    }
+
+    fn items<'a>(&self, manifest: &'a Manifest) -> Vec<Item<'a>> {
+        let action = match self.verb {
+            Verb::Apply => Action::Apply,
+            Verb::Delete => Action::Delete,
+        };
+        let entries = manifest.entries.iter().enumerate();
+        let mut items: Vec<_> = entries
+            .map(|(index, entry)| Item::new(index, entry, action, self.options))
+            .collect();
+        item::sort(&mut items);
+        items
+    }
+
+    fn pass<'a>(&'a self, set: Option<&'a mut ApplySet>) -> Pass<'a> {
+        Pass::new(self.caller, self.options, set).keeping_objects(self.keeps_objects)
+    }
+
+    /// Checks the items, and writes them unless the check finds a refusal that no other object can
+    /// cure.
+    async fn send(&self, items: &mut [Item<'_>], mut set: Option<&mut ApplySet>) -> Reached {
+        // A single write is its own check. An ApplySet adds the write of its parent.
+        if self.options.dry_run || items.len() > 1 || set.is_some() {
+            let changes = self.pass(set.as_deref_mut()).check(items).await;
+            if self.options.dry_run {
+                return Reached::Check;
+            }
+            // Without any change, the writes would only meet the same refusals.
+            let stops = |item: &Item<'_>| {
+                changes.are_held_back_by(item) || item.is_refused() && changes.count == 0
+            };
+            let is_held_back = items.iter().any(stops);
+            // The results were those of a dry run. Only its refusals stay, and only if the call
+            // ends here.
+            for item in &mut *items {
+                if !(is_held_back && item.is_refused()) {
+                    item.reset(self.options);
+                }
+            }
+            if is_held_back {
+                return Reached::Check;
+            }
+        }
+        self.pass(set).write(items).await;
+        Reached::Writes
+    }
+
+    /// Deletes the members of the set that are not among the applied items, and then waits for
+    /// both.
+    async fn prune(&self, items: Vec<Item<'_>>, set: ApplySet, reached: Reached) -> Report {
+        let stay = if reached == Reached::Check {
+            "nothing was changed"
+        } else {
+            "the changes stay"
+        };
+        let leftovers = match Leftovers::find(self.caller, &set, &items).await {
+            Ok(leftovers) => leftovers,
+            Err(status) => {
+                return with_objects(
+                    Report::refused(status, &format!("pruning failed, and {stay}")),
+                    items,
+                );
+            }
+        };
+        let mut pruned = leftovers.pruned(items.len(), self.options);
+        let spared = leftovers.spared(items.len(), self.options);
+        match reached {
+            Reached::Check => drop(self.pass(None).check(&mut pruned).await),
+            Reached::Writes => self.pass(None).write(&mut pruned).await,
+        }
+        let mut items: Vec<Item<'_>> = items;
+        items.extend(pruned);
+        items.extend(spared);
+        // After a failure the parent keeps its wider record, so that the next apply finds the
+        // remaining members.
+        if let Some(report) = refusals(&items, reached) {
+            return with_objects(report, items);
+        }
+        let finished = match leftovers.overflow() {
+            Some(status) => Err(status),
+            None => set.narrow(self.caller, &items, self.options).await,
+        };
+        match finished {
+            Ok(()) => self.wait(items).await,
+            Err(status) => with_objects(Report::refused(status, stay), items),
+        }
+    }
+
+    async fn wait(&self, mut items: Vec<Item<'_>>) -> Report {
+        let report = match self.options.wait {
+            Some(timeout) => wait::until_settled(self.caller, &mut items, timeout).await,
+            None => Report::new(200, String::new()),
+        };
+        with_objects(report, items)
+    }
+}
+
+fn with_objects(report: Report, items: Vec<Item<'_>>) -> Report {
+    Report {
+        objects: items.into_iter().map(|item| item.applied).collect(),
+        ..report
+    }
+}
+
+/// The code and the last line for a call with refused objects; `None` without any.
+fn refusals(items: &[Item<'_>], reached: Reached) -> Option<Report> {
+    let refused: Vec<&Item<'_>> = items.iter().filter(|item| item.is_refused()).collect();
+    let first = refused.first()?;
+    // Kubernetes answers 500 for an object that does not fit its schema, but the mistake is the
+    // client's.
+    let code = if first.obstacle == Some(Obstacle::Schema) {
+        422
+    } else {
+        first.applied.status.as_ref()?.code
+    };
+    let has = |obstacle| refused.iter().any(|item| item.obstacle == Some(obstacle));
+    // A CRD whose names are taken is stored although it counts as refused.
+    let may_be_written =
+        has(Obstacle::Unavailable) || refused.iter().any(|item| item.written.is_some());
+    let changed = items.iter().filter(|item| item.is_changed()).count();
+    let stay = if reached == Reached::Check || changed == 0 && !may_be_written {
+        "nothing was changed".to_owned()
+    } else if changed == 0 {
+        "no other object was changed".to_owned()
+    } else if has(Obstacle::Admission) || has(Obstacle::Unserved) {
+        format!(
+            "the changes to {changed} stay; if they start a webhook or an operator, try again when it runs"
+        )
+    } else {
+        format!("the changes to {changed} stay")
+    };
+    Some(Report::new(
+        code,
+        format!(
+            "the API server refused {} of {} objects; {stay}",
+            refused.len(),
+            items.len()
+        ),
+    ))
+}

@@ -1,0 +1,267 @@
+//! The options with which a process starts its members.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use coracle_apiserver::{Ranges, ServerOptions};
+use coracle_node::Capacity;
+use coracle_node::fake::Script;
+use coracle_node_driver::images::Image;
+use coracle_peers::join::JoinOptions;
+use coracle_runtime::canonical_image_name;
+use coracle_runtime_function::Function;
+use coracle_server::audit::AuditOptions;
+use coracle_server::limits::Limits;
+
+#[cfg(feature = "wasm")]
+mod code_cache;
+
+#[cfg(feature = "wasm")]
+pub use code_cache::CodeCache;
+
+/// The most functions of a host. Each name is in an annotation of its Node.
+const FUNCTIONS_MAX: usize = 256;
+
+/// The clock of a cluster.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread", start_paused = true)]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # use coracle::{Cluster, ClusterClock};
+/// let cluster = Cluster::builder().clock(ClusterClock::Virtual).start().await?;
+/// let began = cluster.now();
+/// tokio::time::sleep(std::time::Duration::from_mins(10)).await; // takes a moment
+/// assert_eq!(cluster.now().duration_since(began)?.as_secs(), 600);
+/// # Ok(()) }
+/// ```
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ClusterClock {
+    /// The machine's clock.
+    #[default]
+    System,
+    /// tokio's clock. Everything runs inline on the caller's current_thread runtime. With a paused
+    /// clock (`#[tokio::test(start_paused = true)]`), time advances as soon as every task waits.
+    ///
+    /// Such a cluster is in memory and has no socket, because disks and networks do not follow
+    /// virtual time. Its wall clock begins at 2026-01-01T00:00:00Z.
+    ///
+    /// With an image or `nodes(1)` it runs WebAssembly pods, too: guests
+    /// share the caller's runtime, sleep on its clock, and get random numbers from the seed. They
+    /// run ten million instructions a second, so the node can probe, limit and stop a spinning
+    /// guest. An hour of spinning takes minutes, and an idle hour takes a fraction of a second.
+    Virtual,
+}
+
+/// The options of a cluster, not yet validated. `coracle::ClusterBuilder` fills them in, and its
+/// methods document each one. `None` selects the default.
+#[derive(Clone, Debug, Default)]
+pub struct ClusterConfig {
+    pub members: Option<u64>,
+    pub nodes: Option<usize>,
+    pub fake_nodes: usize,
+    pub scripts: BTreeMap<String, Script>,
+    pub webhooks: BTreeMap<String, coracle_apiserver::WebhookScript>,
+    pub data_dir: Option<PathBuf>,
+    pub key_dir: Option<PathBuf>,
+    pub protected_paths: Vec<PathBuf>,
+    pub listen: Option<SocketAddr>,
+    pub tls_sans: Vec<String>,
+    pub clock: ClusterClock,
+    pub seed: Option<u64>,
+    pub images: Vec<Image>,
+    pub capacity: Option<Capacity>,
+    /// The host's functions, by their image names as the host wrote them.
+    pub functions: Vec<(String, coracle_runtime_function::Function)>,
+    /// The names of the Services of `ClusterBuilder::service`.
+    pub services: std::collections::BTreeSet<String>,
+    pub spin_timeout: Option<Duration>,
+    pub pod_range: Option<(Ipv4Addr, u8)>,
+    pub max_pods: Option<u32>,
+    #[cfg(feature = "wasm")]
+    pub guest_stack: Option<u64>,
+    #[cfg(feature = "wasm")]
+    pub code_cache: CodeCache,
+    pub reserved_memory: Option<u64>,
+    pub eviction: coracle_node::EvictionThresholds,
+    pub node_port_address: Option<IpAddr>,
+    pub dns_address: Option<SocketAddr>,
+    pub dns_upstreams: Vec<SocketAddr>,
+    pub host_network: bool,
+    pub ingress_http: Option<SocketAddr>,
+    pub ingress_https: Option<SocketAddr>,
+    pub descriptions: Option<fn() -> String>,
+    pub limits: Limits,
+    pub join: Option<JoinOptions>,
+    pub name: Option<String>,
+    pub lan: bool,
+    pub feature_level: Option<u32>,
+    /// Settings of the whole cluster, by their names in its own object.
+    pub cluster_settings: serde_json::Map<String, serde_json::Value>,
+    pub start_timeout: Option<Duration>,
+    pub audit: Option<AuditOptions>,
+    pub stand_in: Option<crate::stand_in::StandIn>,
+    pub allows_faults: bool,
+    #[cfg(feature = "docker")]
+    pub docker: Option<PathBuf>,
+    #[cfg(feature = "docker")]
+    pub host_network_helper: Option<Vec<String>>,
+    #[cfg(feature = "wasm")]
+    pub registries: coracle_node_driver::registries::Registries,
+    #[cfg(feature = "wasm")]
+    pub interfaces: Vec<coracle_runtime_wasm::Interface>,
+    #[cfg(feature = "wasm")]
+    pub formats: Vec<std::sync::Arc<dyn coracle_runtime_wasm::ApplicationFormat>>,
+    #[cfg(feature = "wasm")]
+    pub are_interfaces_unrestricted: bool,
+}
+
+impl ClusterConfig {
+    /// The feature level that the members claim.
+    pub(crate) fn level(&self) -> u32 {
+        self.feature_level.unwrap_or(coracle_engine::FEATURE_LEVEL)
+    }
+
+    /// Whether each member has a node that runs pods.
+    pub(crate) fn has_node(&self) -> bool {
+        let has_programs = !self.images.is_empty() || !self.functions.is_empty();
+        self.nodes.map_or(
+            self.clock == ClusterClock::System || has_programs,
+            |nodes| nodes > 0,
+        )
+    }
+
+    /// How many members the process has.
+    pub(crate) fn members_or_one(&self) -> u64 {
+        self.members.unwrap_or(1)
+    }
+
+    /// The address that ports of Services are opened at; `None`: they stay closed.
+    pub(crate) fn node_ports(&self) -> Option<IpAddr> {
+        self.node_port_address.or_else(|| {
+            self.listen
+                .filter(|_| self.stand_in.is_none())
+                .map(|address| address.ip())
+        })
+    }
+
+    /// Whether the cluster does more than kube-apiserver.
+    pub(crate) fn has_controllers(&self) -> bool {
+        self.stand_in
+            .as_ref()
+            .is_none_or(|stand_in| stand_in.components.controllers)
+    }
+
+    /// The memory of each member of this process. A cluster under virtual time must not depend on
+    /// the machine.
+    pub(crate) fn member_memory(&self) -> Option<u64> {
+        let memory = (self.clock == ClusterClock::System)
+            .then(coracle_os::machine::memory)
+            .flatten()?;
+        Some(memory.capacity / self.members_or_one())
+    }
+
+    /// The API server's default options, with the chosen pod range.
+    pub(crate) fn server_defaults(&self) -> ServerOptions {
+        let usual = ServerOptions::default();
+        let (pod_network, pod_prefix) = self
+            .pod_range
+            .unwrap_or((usual.ranges.pod_network, usual.ranges.pod_prefix));
+        ServerOptions {
+            ranges: Ranges {
+                pod_network,
+                pod_prefix,
+                ..usual.ranges
+            },
+            ..usual
+        }
+    }
+
+    /// Takes the range that the cluster has kept, and refuses a request for another.
+    pub(crate) fn follow_pod_range(&mut self, kept: Option<(Ipv4Addr, u8)>) -> Result<(), String> {
+        let asked = std::mem::replace(&mut self.pod_range, kept);
+        let Ranges {
+            pod_network,
+            pod_prefix,
+            ..
+        } = self.server_defaults().ranges;
+        if asked.is_some_and(|asked| asked != (pod_network, pod_prefix)) {
+            return Err(format!(
+                "the cluster keeps its pod range {pod_network}/{pod_prefix}: start without another"
+            ));
+        }
+        self.check_pod_range()
+    }
+
+    /// Refuses an unusable pod range.
+    pub(crate) fn check_pod_range(&self) -> Result<(), String> {
+        let Some((network, prefix)) = self.pod_range else {
+            return Ok(());
+        };
+        let first = u32::from(network);
+        let usual = ServerOptions::default();
+        let common_bits = (first ^ u32::from(usual.ranges.service_network)).leading_zeros();
+        let why = if !(8..=20).contains(&prefix) {
+            "needs a prefix of 8 to 20 bits"
+        } else if first << prefix != 0 {
+            "does not start at its first address"
+        } else if matches!(network.octets()[0], 0 | 127 | 224..) {
+            "has reserved addresses"
+        } else if common_bits >= u32::from(prefix.min(usual.ranges.service_prefix)) {
+            "overlaps the range of Services"
+        } else {
+            return Ok(());
+        };
+        Err(format!("the pod range {network}/{prefix} {why}"))
+    }
+
+    /// The capacity of a real node, with `usual` as the default.
+    pub(crate) fn capacity_or(&self, usual: impl FnOnce() -> Capacity) -> Capacity {
+        let capacity = self.capacity.unwrap_or_else(usual);
+        Capacity {
+            pods: self.max_pods.unwrap_or(capacity.pods),
+            ..capacity
+        }
+    }
+
+    /// The functions by their canonical image names. The error names a function or a Service that
+    /// the node could not run.
+    pub(crate) fn checked_functions(&self) -> Result<BTreeMap<String, Function>, String> {
+        let is_valid = |name: &str| {
+            coracle_api::selector::is_dns_label(name) && name.starts_with(char::is_alphabetic)
+        };
+        if let Some(name) = self.services.iter().find(|name| !is_valid(name)) {
+            return Err(format!(
+                "{name:?} cannot be the name of a Service: at most 63 lower case letters, digits and '-', from a letter on"
+            ));
+        }
+        let mut functions = BTreeMap::new();
+        for (image, function) in &self.functions {
+            let name = canonical_image_name(image)
+                .map_err(|why| format!("the function {image:?} needs an image name: {why}"))?;
+            if self
+                .images
+                .iter()
+                .any(|other| canonical_image_name(&other.name).as_ref() == Ok(&name))
+            {
+                return Err(format!(
+                    "{image:?} names both a function and a WebAssembly image"
+                ));
+            }
+            if self.nodes == Some(0) {
+                return Err(format!(
+                    "the function {image:?} needs a real node: leave out `nodes(0)`"
+                ));
+            }
+            functions.insert(name, function.clone());
+        }
+        if functions.len() > FUNCTIONS_MAX {
+            return Err(format!(
+                "a host has at most {FUNCTIONS_MAX} functions and services"
+            ));
+        }
+        Ok(functions)
+    }
+}

@@ -1,0 +1,51 @@
+//! Where clusters in memory keep the machine code of their images.
+
+use std::path::{Path, PathBuf};
+
+/// The choice of a folder.
+#[derive(Clone, Debug, Default)]
+pub enum CodeCache {
+    /// In cargo's target folder, if this program is a test or a bench there.
+    #[default]
+    BesideTests,
+    At(PathBuf),
+    Off,
+}
+
+impl CodeCache {
+    pub(crate) fn folder(&self) -> Option<PathBuf> {
+        match self {
+            Self::BesideTests => beside_tests(&std::env::current_exe().ok()?),
+            Self::At(folder) => Some(folder.clone()),
+            Self::Off => None,
+        }
+    }
+}
+
+/// Cargo puts tests into `deps`, and locks the folder above. `cargo clean` removes the code with
+/// them.
+fn beside_tests(program: &Path) -> Option<PathBuf> {
+    let profile = program
+        .parent()
+        .filter(|folder| folder.ends_with("deps"))?
+        .parent()?;
+    profile
+        .join(".cargo-lock")
+        .exists()
+        .then(|| profile.join("coracle-code"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_test_in_cargos_folder_has_a_cache_by_default() {
+        let profile = tempfile::tempdir().unwrap();
+        let of = |program: &str| beside_tests(&profile.path().join(program));
+        assert_eq!(of("deps/test-1"), None);
+        std::fs::write(profile.path().join(".cargo-lock"), "").unwrap();
+        assert_eq!(of("deps/test-1"), Some(profile.path().join("coracle-code")));
+        assert_eq!((of("server"), of("examples/server")), (None, None));
+    }
+}

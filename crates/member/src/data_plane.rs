@@ -1,0 +1,187 @@
+//! Connects a member to its data plane (`coracle-network`) and starts its parts.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::{Arc, Mutex, Weak};
+
+use bytes::Bytes;
+use coracle_api::annotations::scale_to_zero::COMPONENT;
+use coracle_api::{Request, Uid};
+use coracle_apiserver::ServerOptions;
+use coracle_base::{Now, Rng};
+use coracle_engine::member_controller::{ScaleFromZero, StartEnded};
+use coracle_network::dialer::PodPort;
+use coracle_network::{Api, DataPlane, Pods, Range, Reporter, Responding, Unanswered};
+use coracle_node_driver::node::Nodes;
+use coracle_peers::Peers;
+use coracle_replica::Error;
+use coracle_replica::clock::Clock;
+use coracle_replica::reconciler::Reconciler;
+use coracle_replica::replica::stopping;
+use coracle_runtime::{Connecting, Runtime};
+use coracle_server::api_server::ApiServer;
+use futures_util::future::BoxFuture;
+use futures_util::{StreamExt as _, stream};
+
+use crate::member::{Member, Process};
+
+mod edge;
+
+/// The nodes of this process, and the members on other machines.
+#[derive(Debug)]
+pub(crate) struct Ways {
+    pub(crate) nodes: Arc<Nodes>,
+    pub(crate) peers: Arc<Peers>,
+}
+
+impl Pods for Ways {
+    fn runtime(&self, node: &str) -> Option<Arc<dyn Runtime>> {
+        self.nodes.runtime(node)
+    }
+
+    fn pod_at(&self, address: IpAddr) -> Option<(String, Uid)> {
+        self.nodes.pod_at(address)
+    }
+
+    fn address_of(&self, pod: &Uid) -> Option<IpAddr> {
+        self.nodes.address_of(pod)
+    }
+
+    fn is_elsewhere(&self, node: &str) -> bool {
+        self.peers.elsewhere(node).is_some()
+    }
+
+    fn is_silent(&self, node: &str) -> bool {
+        self.peers.is_silent(node)
+    }
+
+    fn dial(&self, to: &PodPort) -> Option<Connecting> {
+        let (network, member) = self.peers.elsewhere(&to.node)?;
+        let to = to.clone();
+        Some(Box::pin(async move { network.dial(member, &to).await }))
+    }
+
+    fn dial_api_server(&self) -> Option<Connecting> {
+        let network = Arc::clone(self.peers.network().filter(|network| network.is_worker())?);
+        Some(Box::pin(async move { network.dial_api_server().await }))
+    }
+
+    fn call(
+        &self,
+        node: &str,
+        request: Bytes,
+    ) -> Option<BoxFuture<'static, Result<Bytes, Unanswered>>> {
+        let (network, member) = self.peers.elsewhere(node)?;
+        Some(Box::pin(async move {
+            network.call(member, "/call", request).await
+        }))
+    }
+}
+
+/// The API server of a member. The reference is weak, because the API server has the data plane.
+#[derive(Debug)]
+pub(crate) struct WeakApi {
+    pub(crate) api: Weak<ApiServer>,
+    pub(crate) clock: Clock,
+    pub(crate) rng: Arc<Mutex<Rng>>,
+}
+
+impl Api for WeakApi {
+    fn now(&self) -> Now {
+        self.clock.now()
+    }
+
+    fn fork_rng(&self) -> Rng {
+        self.rng
+            .lock()
+            .expect("nothing panics while it draws")
+            .fork()
+    }
+
+    fn member_addresses(&self) -> Vec<SocketAddr> {
+        let records = self
+            .api
+            .upgrade()
+            .map(|api| api.member_records())
+            .unwrap_or_default();
+        records
+            .iter()
+            .flat_map(|record| &record.addresses)
+            .filter_map(|address| address.parse().ok())
+            .collect()
+    }
+
+    fn respond(&self, request: Request) -> Responding {
+        let api = self.api.upgrade();
+        Box::pin(async move {
+            match api {
+                Some(api) => api.respond(request).await,
+                None => stopping().into(),
+            }
+        })
+    }
+}
+
+/// The ranges of addresses of pods and of Services.
+pub(crate) fn ranges(options: &ServerOptions) -> (Range, Range) {
+    let pods = Range {
+        network: options.ranges.pod_network,
+        prefix: options.ranges.pod_prefix,
+    };
+    (
+        pods,
+        Range {
+            network: options.ranges.service_network,
+            prefix: options.ranges.service_prefix,
+        },
+    )
+}
+
+/// Starts what a member serves beside its API: ports of Services, Ingresses, the host's network and
+/// the DNS. Gives the address of the DNS where the member serves it at one of this machine.
+pub(crate) async fn start(
+    process: &Process,
+    member: &mut Member,
+) -> Result<Option<SocketAddr>, Error> {
+    let plane = Arc::clone(&member.api.data_plane);
+    member.spawn(
+        "scale from zero",
+        scale_from_zero(member.reconciler(), plane),
+    );
+    edge::start(process, member).await
+}
+
+/// Starts the stopped Deployments that this member's connections wait for, until the member stops.
+async fn scale_from_zero(reconciler: Reconciler, plane: Arc<DataPlane>) {
+    let scaler = &plane.scaler;
+    let reporter = &tokio::sync::Mutex::new(Reporter::new(&plane, COMPONENT));
+    let end = |StartEnded { key, event }| async move {
+        scaler.end_start(&key);
+        if let Some(event) = event {
+            reporter.lock().await.report(&event).await;
+        }
+    };
+    reconciler
+        .run(
+            ScaleFromZero::default(),
+            stream::repeat(()).then(|()| scaler.next_to_start()),
+            end,
+        )
+        .await;
+}
+
+/// Runs the privileged helper of [`coracle::program::ProgramOptions::host_network_helper`]. It
+/// changes the host's network as its standard input commands, until that input ends.
+///
+/// # Errors
+///
+/// When the input is not a valid order, or the output is closed.
+#[cfg(feature = "docker")]
+pub async fn help_host_network() -> std::io::Result<()> {
+    use std::os::fd::AsFd as _;
+
+    let input = std::fs::File::from(std::io::stdin().as_fd().try_clone_to_owned()?);
+    let output = std::fs::File::from(std::io::stdout().as_fd().try_clone_to_owned()?);
+    let input = tokio::fs::File::from_std(input);
+    let output = tokio::fs::File::from_std(output);
+    coracle_network::host_network::help(input, output).await
+}

@@ -1,0 +1,36 @@
+//! Assembles, starts and stops the members of a cluster that live in one process.
+//!
+//! Read the modules in this order:
+//!
+//! | module | holds |
+//! | --- | --- |
+//! | `config`, `stand_in` | the options, which `coracle::ClusterBuilder` fills in |
+//! | `start` | the way from the options to running members |
+//! | `member_set` | the running members, their restarts and their shutdown |
+//! | `member`, `restart` | the parts of one member, and the state that it reads from disk |
+//! | `control_loop` | the loop that steps the control plane and writes the log |
+//! | `data_plane`, `services` | the wiring of `coracle-network`, and the host's own Services |
+//! | `recovery` | offline recovery from a lost majority, and key rotation |
+
+#![cfg_attr(
+    not(feature = "wasm"),
+    allow(
+        clippy::unused_self,
+        reason = "without a runtime, these methods only report its absence"
+    )
+)]
+#![cfg_attr(
+    not(feature = "docker"),
+    allow(clippy::unused_async, reason = "only calls to Docker Engine await")
+)]
+
+pub mod config;
+mod control_loop;
+pub mod data_plane;
+pub mod member;
+pub mod member_set;
+pub mod recovery;
+mod restart;
+pub mod services;
+pub mod stand_in;
+pub mod start;

@@ -1,0 +1,718 @@
+//! One member of a cluster in this process: its brain and log, its API server, its node.
+//!
+//! Several members may live in one process. Each has its own state, log, node and address.
+//! [`Process`] holds the parts that they share.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Mutex, OnceLock, RwLock};
+use std::time::Duration;
+
+use coracle_apiserver::{Heartbeats, OpenApi, ServerOptions};
+use coracle_base::Rng;
+use coracle_credentials::auth::Authenticator;
+use coracle_credentials::keyring::Keyring;
+use coracle_disk::{BackupSource, DataDirectory, LogLock, MemoryDisk, Wal};
+use coracle_engine::{AutopilotOptions, ControlPlane, ControlPlaneOptions, Priority};
+use coracle_network::DataPlane;
+use coracle_network::dialer::{Addresses, Turns};
+use coracle_network::dns::Upstream;
+#[cfg(target_os = "linux")]
+use coracle_network::host_network::Privileged;
+use coracle_network::scale_to_zero::Scaler;
+use coracle_network::services::OpenPorts;
+use coracle_network::traffic::Traffic;
+use coracle_node_driver::images::Images;
+use coracle_node_driver::key_values::KeyValues;
+use coracle_node_driver::logs::LogStore;
+use coracle_node_driver::node::{News, NodeLoop, Nodes};
+use coracle_peers::credentials::{Credentials, member_key};
+use coracle_peers::presence::advertised;
+use coracle_peers::presence::monitor::Presence;
+use coracle_peers::snapshot::Incoming;
+use coracle_peers::worker::Worker;
+use coracle_peers::{Network, Peers, search};
+use coracle_raft::{Config, MemberId};
+use coracle_replica::clock::Clock;
+use coracle_replica::inbox::Inbox;
+use coracle_replica::member_file::{MemberFile, WorkerCertificates};
+use coracle_replica::metrics::Metrics;
+use coracle_replica::reconciler::Reconciler;
+use coracle_replica::replica::Replica;
+use coracle_replica::supervisor::{Order, Supervisor, watched};
+use coracle_replica::{Error, ErrorKind};
+use coracle_server::admit::Gate;
+use coracle_server::api_server::ApiServer;
+use coracle_server::audit::AuditLog;
+use coracle_server::extensions::Extensions;
+use coracle_server::fault::injector::Injector;
+use coracle_server::http::fair::PriorityLevels;
+use coracle_server::http::listen::Doors;
+use coracle_server::http::{self, Access, HttpServer};
+use coracle_server::member_health::Origin;
+use coracle_store::StoreOptions;
+use futures_util::future::BoxFuture;
+use tokio::net::TcpListener;
+use tokio::runtime::Handle;
+use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
+
+use crate::config::{ClusterClock, ClusterConfig};
+use crate::control_loop::{ControlLoop, Disk, Waits};
+use crate::data_plane::{
+    Ways, WeakApi, {self},
+};
+use crate::{restart, start};
+
+/// The bytes of log after which a single member in memory drops its applied entries.
+const UNREAD_LOG_BYTES_MAX: usize = 1 << 20;
+
+/// How long a shutdown waits for a task.
+const SHUTDOWN_WAIT: Duration = Duration::from_secs(10);
+/// How long it waits for the node. A busy Docker Engine removes containers slowly, and the systemd
+/// unit allows 90 seconds.
+const NODE_SHUTDOWN_WAIT: Duration = Duration::from_secs(75);
+
+/// The parts that the members of a process share. Only the code that starts and stops members takes
+/// it.
+#[expect(missing_debug_implementations, reason = "it holds the cluster's keys")]
+pub struct Process {
+    /// The process or helper that changes the host's network for them.
+    #[cfg(target_os = "linux")]
+    pub privileged: Arc<Privileged>,
+    pub(crate) settings: ClusterConfig,
+    pub keyring: Arc<Keyring>,
+    pub directory: Option<DataDirectory>,
+    pub clock: Clock,
+    pub(crate) rng: Mutex<Rng>,
+    pub peers: Arc<Peers>,
+    pub nodes: Arc<Nodes>,
+    pub images: Arc<Images>,
+    pub(crate) logs: Arc<LogStore>,
+    pub(crate) open_ports: Arc<OpenPorts>,
+    pub(crate) traffic: Arc<Traffic>,
+    /// What members of an in-memory cluster keep while they are stopped.
+    pub(crate) disks: Mutex<BTreeMap<MemberId, Arc<MemoryDisk>>>,
+    /// The address of each member of this process. A restarted member takes it again.
+    pub(crate) addresses: RwLock<BTreeMap<MemberId, SocketAddr>>,
+    /// Which member of a cluster of several machines this is, where it can be one.
+    pub(crate) member_file: Option<MemberFile>,
+    pub shutdown: CancellationToken,
+    pub(crate) audit: Option<Arc<AuditLog>>,
+    /// The faults of all clients, where administrators may inject them.
+    pub(crate) faults: Option<Arc<Injector>>,
+    /// The reason of the first member that failed.
+    pub(crate) failure: Arc<OnceLock<String>>,
+    /// The queue of orders to stop and start this process's members.
+    pub orders: (
+        mpsc::Sender<Order>,
+        tokio::sync::Mutex<mpsc::Receiver<Order>>,
+    ),
+}
+
+/// A running member.
+#[expect(
+    missing_debug_implementations,
+    reason = "it leads to the cluster's keys"
+)]
+pub struct Member {
+    pub(crate) id: MemberId,
+    pub(crate) api: Arc<ApiServer>,
+    pub server: Arc<HttpServer>,
+    /// The address of its node, where others reach it.
+    pub(crate) node_address: watch::Sender<Option<IpAddr>>,
+    /// Whether the member is the leader.
+    pub(crate) leads: watch::Receiver<bool>,
+    /// The queue of its node loop, once that runs.
+    pub(crate) nodes: Option<mpsc::UnboundedSender<News>>,
+    brain: JoinHandle<()>,
+    tasks: Vec<Task>,
+    /// The lock of its log, unless its state is in memory.
+    lock: Option<LogLock>,
+}
+
+/// A task that lives as long as its member.
+struct Task {
+    name: &'static str,
+    handle: JoinHandle<()>,
+    /// How long a shutdown waits for it.
+    wait: Duration,
+}
+
+impl Process {
+    /// The ids of the members that this process has.
+    pub fn members(&self) -> impl Iterator<Item = MemberId> + use<> {
+        let first = self
+            .member_file
+            .as_ref()
+            .map_or(1, |member_file| member_file.id.0);
+        (first..first + self.settings.members_or_one()).map(MemberId)
+    }
+
+    /// The certificates of this process's member, if it is a worker.
+    pub(crate) fn worker(&self) -> Option<&WorkerCertificates> {
+        self.member_file.as_ref()?.worker.as_ref()
+    }
+
+    /// Opens the way to other machines, where this process can have peers there.
+    pub(crate) fn connect(&self, address: Option<SocketAddr>) -> Result<(), Error> {
+        let (Some(member_file), Some(directory), Some(address)) =
+            (&self.member_file, &self.directory, address)
+        else {
+            return Ok(());
+        };
+        let key = member_key(directory)?;
+        let credentials = match &member_file.worker {
+            Some(certificates) => Credentials::of_worker(member_file.id, certificates, key)?,
+            None => Credentials::new(member_file.id, &self.keyring.identity().peer_authority, key)?,
+        };
+        let incoming = Incoming::new(directory.clone());
+        let network = Network::new(
+            member_file.id,
+            credentials,
+            address.port(),
+            incoming,
+            self.shutdown.clone(),
+        );
+        network.roster.update(member_file.members.clone());
+        for (member, address) in &member_file.forwarded {
+            network.roster.heard(MemberId(*member), address.clone());
+        }
+        self.peers.connect(network);
+        Ok(())
+    }
+
+    /// The address of a member's node: its node ports are open there. `None` where the member has
+    /// no socket, or its machine no network.
+    pub(crate) fn node_address(&self, id: MemberId) -> Option<IpAddr> {
+        let listening = *self
+            .addresses
+            .read()
+            .expect("nothing panics while it holds the lock")
+            .get(&id)?;
+        let told = coracle_peers::presence::told_of(listening)
+            .into_iter()
+            .next()?;
+        told.parse().ok().map(|address: SocketAddr| address.ip())
+    }
+
+    /// The name of a member, which its node has, too.
+    pub(crate) fn name_of(&self, id: MemberId) -> String {
+        self.member_file.as_ref().map_or_else(
+            || start::name_of(&self.settings, id),
+            |member_file| member_file.name.clone(),
+        )
+    }
+
+    /// Whether this process has one member, the others on other machines if there are any.
+    pub(crate) fn is_single(&self) -> bool {
+        self.settings.members_or_one() == 1
+    }
+
+    /// The data directory of a member: the cluster's, or a folder in it where there are several.
+    pub(crate) fn directory_of(&self, id: MemberId) -> Option<DataDirectory> {
+        Some(
+            self.directory
+                .as_ref()?
+                .of_member(id, self.settings.members_or_one()),
+        )
+    }
+
+    fn raft(&self, id: MemberId) -> Config {
+        let joined = self
+            .member_file
+            .as_ref()
+            .is_some_and(|member_file| member_file.joined);
+        let config = if joined {
+            Config::joining(id)
+        } else {
+            Config::single(id)
+        };
+        let voters = if joined {
+            Vec::new()
+        } else {
+            self.members().collect()
+        };
+        // Under virtual time no member stalls, and `Peers` knows of every failure.
+        let config = Config {
+            voters,
+            quiesce: self.clock.is_virtual(),
+            ..config
+        };
+        if self.settings.lan {
+            config.lan()
+        } else {
+            config
+        }
+    }
+
+    /// The gate for joining machines. Only a durable, listening member can have peers.
+    fn gate(&self) -> Option<Gate> {
+        self.peers.network().map(|_| Gate::default())
+    }
+
+    fn disk_of(&self, id: MemberId) -> Option<Arc<MemoryDisk>> {
+        if self.is_single() {
+            return None;
+        }
+        let mut disks = self
+            .disks
+            .lock()
+            .expect("nothing panics while it holds the lock");
+        Some(Arc::clone(disks.entry(id).or_default()))
+    }
+
+    fn rng(&self) -> Rng {
+        self.rng
+            .lock()
+            .expect("nothing panics while it draws")
+            .fork()
+    }
+
+    fn api_server(
+        &self,
+        id: MemberId,
+        replica: Arc<Replica>,
+        options: Arc<ServerOptions>,
+        rng: Rng,
+    ) -> Arc<ApiServer> {
+        let Self {
+            settings,
+            keyring,
+            nodes,
+            peers,
+            ..
+        } = self;
+        let authenticator = Authenticator::new(Arc::clone(keyring), options.issuer.clone());
+        let rng = Arc::new(Mutex::new(rng));
+        let (pod_range, service_range) = data_plane::ranges(&options);
+        Arc::new_cyclic(|api| ApiServer {
+            data_plane: Arc::new(DataPlane {
+                node: self.name_of(id),
+                views: replica.local_views.clone(),
+                leads: replica.leads.clone(),
+                pod_range,
+                service_range,
+                api_address: options.advertise.parse().ok(),
+                pods: Arc::new(Ways {
+                    nodes: Arc::clone(&self.nodes),
+                    peers: Arc::clone(&self.peers),
+                }),
+                api: Arc::new(WeakApi {
+                    api: api.clone(),
+                    clock: self.clock.clone(),
+                    rng: Arc::clone(&rng),
+                }),
+                turns: Turns::default(),
+                addresses: Addresses::default(),
+                traffic: Arc::clone(&self.traffic),
+                scaler: Scaler::default(),
+                upstream: Upstream::new(self.settings.dns_upstreams.clone(), service_range),
+                shutdown: replica.shutdown.clone(),
+            }),
+            key_values: Arc::new(KeyValues::new(Arc::clone(&replica), Arc::clone(&options))),
+            replica,
+            options,
+            heartbeats: Heartbeats::default(),
+            rng,
+            keyring: Arc::clone(keyring),
+            authenticator,
+            extensions: Extensions::new(
+                &settings.limits,
+                settings.webhooks.clone(),
+                Arc::clone(keyring),
+            ),
+            nodes: Arc::clone(nodes),
+            peers: Arc::clone(peers),
+        })
+    }
+
+    fn http_server(&self, id: MemberId, api: &Arc<ApiServer>, metrics: Arc<Metrics>) -> HttpServer {
+        HttpServer {
+            api: Arc::clone(api),
+            replica: Arc::clone(&api.replica),
+            supervisor: Arc::new(Supervisor {
+                member: api.replica.shutdown.clone(),
+                process: self.shutdown.clone(),
+                is_single: self.is_single(),
+                failure: Arc::clone(&self.failure),
+                removed: AtomicBool::new(false),
+                orders: self.orders.0.clone(),
+            }),
+            origin: Origin {
+                id,
+                started: self.clock.now().wall,
+                data_dir: self
+                    .settings
+                    .data_dir
+                    .as_ref()
+                    .and_then(|directory| std::path::absolute(directory).ok()),
+                certificate: OnceLock::new(),
+            },
+            access: Access {
+                sessions: http::dashboard::Sessions::default(),
+                stands_in: self.settings.stand_in.is_some(),
+                requests: PriorityLevels::new(&self.settings.limits),
+                image_uploads: Semaphore::new(http::IMAGE_UPLOADS_MAX),
+                audit: self.audit.clone(),
+                gate: self.gate(),
+            },
+            backup: BackupSource {
+                identity: Vec::new(),
+                sealer: self
+                    .directory
+                    .as_ref()
+                    .map(|directory| directory.sealer().clone()),
+            },
+            images: Arc::clone(&self.images),
+            logs: Arc::clone(&self.logs),
+            metrics,
+            faults: self.faults.clone(),
+            keys_of_workers: coracle_node_driver::key_values::pods::Pods::new(Arc::clone(
+                &api.key_values,
+            )),
+            open_ports: Arc::clone(&self.open_ports),
+        }
+    }
+
+    fn server_options(&self, address: Option<SocketAddr>) -> ServerOptions {
+        let identity = self.keyring.identity();
+        let mut options = ServerOptions {
+            ca_certificate: identity.authority.certificate.clone(),
+            x509: Some(coracle_credentials::signer::PARSER),
+            front_proxy_ca_certificate: identity.front_proxy_authority().certificate.clone(),
+            token_keys: identity.token_key.public_set().to_string(),
+            advertise: address.map_or_else(String::new, |address| advertised(address).to_string()),
+            openapi: Arc::new(
+                self.settings
+                    .descriptions
+                    .map_or_else(OpenApi::default, OpenApi::described_by),
+            ),
+            memory: self.settings.member_memory(),
+            ..self.settings.server_defaults()
+        };
+        if let Some(stand_in) = &self.settings.stand_in {
+            stand_in.configure(&mut options);
+        }
+        options
+    }
+}
+
+impl Member {
+    /// Starts a member's brain from its stored state, without waiting for a leader.
+    pub fn begin(
+        process: &Process,
+        id: MemberId,
+        address: Option<SocketAddr>,
+    ) -> Result<Self, Error> {
+        if let (Some(_), Some(directory), Some(network)) = (
+            process.worker(),
+            &process.directory,
+            process.peers.network(),
+        ) {
+            return Self::begin_worker(process, directory, network, address);
+        }
+        let mut rng = process.rng();
+        let options = Arc::new(process.server_options(address));
+        let mut plane_options = ControlPlaneOptions {
+            raft: process.raft(id),
+            autopilot: AutopilotOptions::default(),
+            server: Arc::clone(&options),
+            store: StoreOptions::default(),
+            controllers: coracle_engine::default_controllers,
+            seed: rng.next_u64(),
+            snapshot_after: coracle_engine::SNAPSHOT_AFTER_BYTES,
+            feature_level: process.settings.level(),
+        };
+        let store = plane_options.store.clone();
+        let (brain, inputs) = Inbox::open();
+        let mut lock = None;
+        let metrics = Arc::new(Metrics::default());
+        let (disk, restored) = match (process.directory_of(id), process.disk_of(id)) {
+            (Some(directory), _) => {
+                let opened = restart::open(&directory, Some(id), &store)?;
+                lock = Some(opened.log.lock());
+                let brain = brain.clone();
+                let told = move |event: coracle_disk::Event| brain.blocking_send(event);
+                let metrics = Arc::clone(&metrics);
+                let timed = move |timed| metrics.disk(timed);
+                (
+                    Disk::File(Wal::start(directory, opened.log, told, timed)?),
+                    opened.restored,
+                )
+            }
+            (None, Some(disk)) => {
+                let restored = disk.found().map(|found| restart::in_memory(found, &store));
+                (Disk::Memory(disk), restored)
+            }
+            (None, None) => {
+                // No peer and no restart reads this log, and its snapshots cost nothing.
+                plane_options.snapshot_after = UNREAD_LOG_BYTES_MAX;
+                plane_options.raft.tail = 0;
+                (Disk::None, None)
+            }
+        };
+        let plane = ControlPlane::new(process.clock.now(), plane_options, restored);
+        let (replica, publisher) = Replica::new(
+            process.clock.clone(),
+            brain.clone(),
+            process.shutdown.child_token(),
+        );
+        let api = process.api_server(id, Arc::new(replica), options, rng);
+        let server = Arc::new(process.http_server(id, &api, metrics));
+        // A member of the same process cannot wait for room, so it sends into the longer queue.
+        process
+            .peers
+            .join(id, brain.queue(Priority::Ordinary).clone());
+        let brain = ControlLoop {
+            id,
+            plane,
+            clock: process.clock.clone(),
+            inputs,
+            publisher,
+            disk,
+            peers: Arc::clone(&process.peers),
+            store,
+            api: Arc::clone(&api),
+            supervisor: Arc::clone(&server.supervisor),
+            requests: Handle::current(),
+            last_step: process.clock.now(),
+            waits: Waits::default(),
+        };
+        let brain = spawn_brain(brain, process.settings.clock)?;
+        let leads = api.replica.leads.clone();
+        let node_address = watch::Sender::new(None);
+        Ok(Self {
+            id,
+            api,
+            server,
+            node_address,
+            leads,
+            nodes: None,
+            brain,
+            tasks: Vec::new(),
+            lock,
+        })
+    }
+
+    /// Starts a worker, which has no brain and an empty log.
+    fn begin_worker(
+        process: &Process,
+        directory: &DataDirectory,
+        network: &Arc<Network>,
+        address: Option<SocketAddr>,
+    ) -> Result<Self, Error> {
+        let id = network.me;
+        let lock = Some(coracle_disk::lock(directory)?.lock());
+        let (sender, inbox) = Inbox::open();
+        let (mut replica, publisher) = Replica::new(
+            process.clock.clone(),
+            sender,
+            process.shutdown.child_token(),
+        );
+        replica.is_worker = true;
+        let api = process.api_server(
+            id,
+            Arc::new(replica),
+            Arc::new(process.server_options(address)),
+            process.rng(),
+        );
+        let server = Arc::new(process.http_server(id, &api, Arc::default()));
+        let supervisor = Arc::clone(&server.supervisor);
+        let worker = Worker {
+            replica: Arc::clone(&api.replica),
+            peers: Arc::clone(&process.peers),
+            network: Arc::clone(network),
+            keyring: Arc::clone(&process.keyring),
+            supervisor: Arc::clone(&supervisor),
+            directory: directory.clone(),
+            #[cfg(feature = "wasm")]
+            interfaces: process
+                .settings
+                .interfaces
+                .iter()
+                .flat_map(|offered| offered.names().to_vec())
+                .collect(),
+            #[cfg(not(feature = "wasm"))]
+            interfaces: Vec::new(),
+            reached: watch::Sender::default(),
+        };
+        let brain = tokio::spawn(watched(
+            "the worker",
+            worker.run(inbox, publisher),
+            move |why| supervisor.fail(why),
+        ));
+        let leads = api.replica.leads.clone();
+        let node_address = watch::Sender::new(None);
+        Ok(Self {
+            id,
+            api,
+            server,
+            node_address,
+            leads,
+            nodes: None,
+            brain,
+            tasks: Vec::new(),
+            lock,
+        })
+    }
+
+    /// The handles for a controller that needs IO.
+    pub(crate) fn reconciler(&self) -> Reconciler {
+        Reconciler::new(
+            &self.api.replica,
+            Arc::clone(&self.api.data_plane.api),
+            &self.server.metrics,
+        )
+    }
+
+    /// Starts a task that lives as long as the member. When a defect ends the task, the member
+    /// stops and says so: without the task it would only look alive.
+    pub(crate) fn spawn(
+        &mut self,
+        name: &'static str,
+        task: impl Future<Output = ()> + Send + 'static,
+    ) {
+        self.watch(name, Box::pin(task), SHUTDOWN_WAIT);
+    }
+
+    /// Starts the loop of the member's nodes, as [`Self::spawn`] starts other tasks.
+    pub(crate) fn spawn_nodes(&mut self, nodes: NodeLoop) {
+        // A stopping node removes containers and files after the log has closed. That cleanup would
+        // also remove a new start's containers.
+        let lock = self.lock.clone();
+        let run = async move {
+            nodes.run().await;
+            drop(lock);
+        };
+        self.watch("the node", Box::pin(run), NODE_SHUTDOWN_WAIT);
+    }
+
+    fn watch(&mut self, name: &'static str, task: BoxFuture<'static, ()>, wait: Duration) {
+        let supervisor = Arc::clone(&self.server.supervisor);
+        let handle = tokio::spawn(watched(name, task, move |why| supervisor.fail(why)));
+        self.tasks.push(Task { name, handle, wait });
+    }
+
+    /// Serves HTTPS, and other members where there is a network.
+    pub(crate) fn serve(
+        &mut self,
+        process: &Process,
+        listener: TcpListener,
+        address: SocketAddr,
+    ) -> Result<(), Error> {
+        let server = Arc::clone(&self.server);
+        let identity = process.keyring.identity();
+        let member_file = process.directory.clone().zip(process.member_file.clone());
+        let presence = Presence::new(
+            identity.authority.clone(),
+            process.peers.network().cloned(),
+            member_file,
+            self.id,
+            address,
+            server.api.options.ranges.service_network,
+            &coracle_peers::presence::further_names(
+                &process.name_of(self.id),
+                &process.settings.tls_sans,
+            ),
+        )?;
+        let _ = server
+            .origin
+            .certificate
+            .set(Arc::clone(&presence.certificate));
+        let stand_in = process
+            .settings
+            .stand_in
+            .as_ref()
+            .map(|stand_in| stand_in.tls(&identity.authority))
+            .transpose()?;
+        let doors = Doors {
+            certificate: Arc::clone(&presence.certificate),
+            stand_in,
+            network: process.peers.network().cloned(),
+        };
+        if let Some(network) = &doors.network {
+            network.serve(Arc::<HttpServer>::downgrade(&server));
+            let named = process
+                .settings
+                .join
+                .as_ref()
+                .map(|join| join.host_and_port().to_owned());
+            let cluster = process
+                .worker()
+                .map_or_else(|| identity.short_name(), |it| it.short_name.clone());
+            let searching = search::search(Arc::clone(network), cluster, address, named);
+            self.spawn("the search for other members", searching);
+        }
+        self.spawn(
+            "the API's socket",
+            http::listen::serve(Arc::clone(&server), listener, doors),
+        );
+        self.spawn(
+            "the watch over this machine's addresses",
+            presence.keep(Arc::clone(&self.api.replica), self.node_address.clone()),
+        );
+        Ok(())
+    }
+
+    /// Disconnects the member from its peers at once.
+    pub(crate) fn cut(&self, process: &Process) {
+        process.peers.leave(self.id);
+        self.server.replica.shutdown.cancel();
+    }
+
+    /// Stops it and waits until everything is written.
+    pub async fn stop(self, process: &Process) {
+        self.cut(process);
+        let brain = Task {
+            name: "the brain",
+            handle: self.brain,
+            wait: SHUTDOWN_WAIT,
+        };
+        for Task { name, handle, wait } in self.tasks.into_iter().chain([brain]) {
+            if tokio::time::timeout(wait, handle).await.is_err() {
+                tracing::warn!(
+                    member = self.id.0,
+                    "{name} has not stopped within {} s",
+                    wait.as_secs()
+                );
+            }
+        }
+    }
+}
+
+/// Puts the brain on a thread of its own, or beside the caller under virtual time.
+fn spawn_brain(brain: ControlLoop, clock: ClusterClock) -> Result<JoinHandle<()>, Error> {
+    if clock == ClusterClock::Virtual {
+        return Ok(tokio::spawn(brain.run()));
+    }
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .map_err(|source| {
+            Error::new(ErrorKind::Runtime, "cannot make the brain's runtime").because(source)
+        })?;
+    if let Some(network) = brain.peers.network() {
+        network.control_on(runtime.handle());
+    }
+    let supervisor = Arc::clone(&brain.supervisor);
+    let (finished, done) = tokio::sync::oneshot::channel();
+    std::thread::Builder::new()
+        .name("coracle-brain".into())
+        .spawn(move || {
+            runtime.block_on(brain.run());
+            let _ = finished.send(());
+        })
+        .map_err(|source| {
+            Error::new(ErrorKind::Runtime, "cannot start the brain's thread").because(source)
+        })?;
+    Ok(tokio::spawn(async move {
+        if done.await.is_err() {
+            // The member cannot continue without its brain. Its peers and its log still have every
+            // write.
+            supervisor.fail("a panic stopped the member; the log says where".into());
+        }
+    }))
+}

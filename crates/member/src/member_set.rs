@@ -1,0 +1,446 @@
+//! The members that run in this process: the last steps of their start, their restarts, and their
+//! shutdown.
+
+mod connector;
+mod network;
+mod servers;
+mod spin;
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, RwLock};
+use std::time::Duration;
+
+use coracle_api::{Request, Response, UserInfo};
+use coracle_engine::{MemberRecord, NodeSetInput, Wants};
+use coracle_raft::MemberId;
+use coracle_runtime::ContainerId;
+use futures_util::future::BoxFuture;
+use tokio::net::TcpListener;
+use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
+
+pub use self::connector::Connector;
+use coracle_node_driver::node::News;
+use coracle_peers::presence;
+use coracle_replica::{ClusterResult, Error, ErrorKind};
+use coracle_server::http::HttpServer;
+
+use self::servers::Servers;
+use self::spin::SpinDetector;
+use crate::member::{Member, Process};
+use crate::{data_plane, start};
+
+/// How long a member that starts again may take to hear of a leader and to catch up.
+const CATCH_UP_WAIT: Duration = Duration::from_secs(30);
+/// Why locks are not poisoned.
+const UNBROKEN: &str = "nothing panics while it holds the lock";
+
+/// The members of a cluster that live in this process. Dropping it stops them without waiting.
+pub struct MemberSet {
+    /// What the members share.
+    pub process: Arc<Process>,
+    /// The members that are running.
+    pub running: RwLock<BTreeMap<MemberId, Member>>,
+    /// Killed and stopped members that may still be flushing their logs or removing their
+    /// containers.
+    ending: Mutex<BTreeMap<MemberId, JoinHandle<()>>>,
+    /// Where the DNS is served.
+    dns_address: Mutex<Option<SocketAddr>>,
+    /// The members as clients find them.
+    pub servers: Arc<Servers>,
+    spin: Arc<SpinDetector>,
+}
+
+impl std::fmt::Debug for MemberSet {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("MemberSet")
+            .field("address", &self.address())
+            .finish_non_exhaustive()
+    }
+}
+
+impl MemberSet {
+    pub(crate) fn new(process: Arc<Process>, members: BTreeMap<MemberId, Member>) -> Self {
+        let servers = Arc::new(Servers::default());
+        for (id, member) in &members {
+            servers.set(*id, &member.server);
+        }
+        let stop = process.shutdown.clone();
+        let failure = Arc::clone(&process.failure);
+        let spin = Arc::new(SpinDetector::new(
+            process.clock.clone(),
+            process.settings.spin_timeout,
+            stop,
+            failure,
+        ));
+        Self {
+            process,
+            running: RwLock::new(members),
+            ending: Mutex::default(),
+            dns_address: Mutex::default(),
+            servers,
+            spin,
+        }
+    }
+
+    /// The first member that runs. When none runs, a stopped one answers, if only that it stops.
+    pub fn server(&self) -> Arc<HttpServer> {
+        self.servers.best()
+    }
+
+    /// Puts the members of a new cluster into its list.
+    pub(crate) async fn list_members(&self) -> ClusterResult<()> {
+        let network = self.process.peers.network();
+        if self.process.is_single() && network.is_none() {
+            return Ok(());
+        }
+        for id in self.process.members() {
+            let server = self.server();
+            let view = server.replica.view();
+            let address = self
+                .process
+                .addresses
+                .read()
+                .expect(UNBROKEN)
+                .get(&id)
+                .copied();
+            let found = MemberRecord::find(&view, id);
+            let mut record = MemberRecord {
+                id,
+                name: self.process.name_of(id),
+                addresses: match (network, address) {
+                    (Some(_), Some(address)) => presence::told_of(address),
+                    (_, address) => address.iter().map(ToString::to_string).collect(),
+                },
+                wants: found.as_ref().map_or(Wants::Voter, |found| found.wants),
+                identity: network
+                    .map_or_else(String::new, |network| network.credentials.identity()),
+            };
+            if let Some(found) = found.as_ref().filter(|_| record.addresses.is_empty()) {
+                // A machine without a network keeps its recorded addresses.
+                record.addresses.clone_from(&found.addresses);
+            }
+            // After a restore or recovery, the record describes another machine. After a start at a
+            // new address, it has the old address.
+            let transaction = match &found {
+                None => record.create(&view),
+                Some(found) if *found != record => record.update(&view),
+                Some(_) => None,
+            };
+            if let Some(transaction) = transaction {
+                // An earlier start may have added the record already.
+                server.replica.propose(transaction).await.map(drop)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Starts the rest of a member after its brain: the node, the listener and node ports.
+    pub(crate) fn complete(
+        &self,
+        id: MemberId,
+        listener: Option<(TcpListener, SocketAddr)>,
+    ) -> BoxFuture<'_, ClusterResult<()>> {
+        Box::pin(async move {
+            let publisher = self
+                .running
+                .read()
+                .expect(UNBROKEN)
+                .get(&id)
+                .map(|member| member.api.token_publisher(id));
+            if let Some(publisher) = publisher {
+                // A client may take this member's token to another member at once. The task repeats
+                // a failed attempt, and reports it.
+                let _ = publisher.publish().await;
+            }
+            self.start_node(id).await?;
+            let mut members = self.running.write().expect(UNBROKEN);
+            members
+                .get_mut(&id)
+                .map_or(Ok(()), |member| self.start_rest(member, listener))
+        })
+    }
+
+    /// Starts a member's node and the ports of Services, unless they run. Neither needs a majority.
+    pub(crate) async fn start_node(&self, id: MemberId) -> ClusterResult<()> {
+        let Some(mut member) = self.running.write().expect(UNBROKEN).remove(&id) else {
+            return Ok(());
+        };
+        let starting = async {
+            if member.nodes.is_none() {
+                start::node::start(&self.process, &mut member).await?;
+                if let Some(own) = data_plane::start(&self.process, &mut member).await? {
+                    *self.dns_address.lock().expect(UNBROKEN) = Some(own);
+                }
+            }
+            Ok(())
+        };
+        let started = starting.await;
+        self.running.write().expect(UNBROKEN).insert(id, member);
+        started
+    }
+
+    fn start_rest(
+        &self,
+        member: &mut Member,
+        listener: Option<(TcpListener, SocketAddr)>,
+    ) -> ClusterResult<()> {
+        member.spawn(
+            "the publication of the administrator's token",
+            member.api.token_publisher(member.id).run(),
+        );
+        if let Some((listener, address)) = listener {
+            member.serve(&self.process, listener, address)?;
+        }
+        start::node::start_removals(&self.process, member);
+        if self.process.settings.has_controllers() {
+            start::node::start_controllers(&self.process, member);
+            member.spawn(
+                "the sweeps of aggregated servers",
+                coracle_server::extensions::sweep(Arc::clone(&member.api), member.reconciler()),
+            );
+        }
+        member.spawn(
+            "the checks of APIServices",
+            coracle_server::extensions::check(Arc::clone(&member.api), member.reconciler()),
+        );
+        Ok(())
+    }
+
+    pub(crate) async fn until_bootstrapped(&self, timeout: Duration) -> ClusterResult<()> {
+        let mut views = self.server().replica.views.clone();
+        let late = |_| {
+            format!(
+                "the API server did not start within {} s",
+                timeout.as_secs_f32()
+            )
+        };
+        let is_ready = if self.process.settings.has_controllers() {
+            start::is_bootstrapped
+        } else {
+            start::has_roles
+        };
+        let started = tokio::time::timeout(timeout, views.wait_for(is_ready))
+            .await
+            .map_err(late);
+        started
+            .map_err(|late| Error::new(ErrorKind::Timeout, late))?
+            .map(drop)
+            .map_err(|_| self.why_stopped())
+    }
+
+    pub fn why_stopped(&self) -> Error {
+        if self.was_removed() {
+            return Error::new(ErrorKind::Stopped, self.advice_for_removed());
+        }
+        Error::new(
+            ErrorKind::Stopped,
+            self.failure().unwrap_or("the cluster has stopped"),
+        )
+    }
+
+    /// One line for the owner of a member that [was removed](Self::was_removed): how to join anew,
+    /// and which claims that destroys.
+    pub fn advice_for_removed(&self) -> String {
+        coracle_node_driver::claims::advice_for_removed(self.process.settings.data_dir.as_deref())
+    }
+
+    /// Whether the member stopped because it was removed from its cluster.
+    pub fn was_removed(&self) -> bool {
+        self.server()
+            .supervisor
+            .removed
+            .load(std::sync::atomic::Ordering::Relaxed)
+    }
+
+    /// The id of the leader, if it runs in this process.
+    pub fn leader(&self) -> Option<u64> {
+        self.running
+            .read()
+            .expect(UNBROKEN)
+            .values()
+            .find(|member| *member.leads.borrow())
+            .map(|member| member.id.0)
+    }
+
+    /// The address of a running member, or else of a stopped one. `None` without a listener.
+    pub fn address(&self) -> Option<SocketAddr> {
+        let addresses = self.process.addresses.read().expect(UNBROKEN);
+        let running = self.running.read().expect(UNBROKEN);
+        running
+            .keys()
+            .find_map(|id| addresses.get(id))
+            .or_else(|| addresses.values().next())
+            .copied()
+    }
+
+    /// The address of the DNS server, once it is listening.
+    pub fn dns_address(&self) -> Option<SocketAddr> {
+        *self.dns_address.lock().expect(UNBROKEN)
+    }
+
+    /// Sends a request to the best member. A request without a user is the administrator's.
+    pub async fn request(&self, mut request: Request) -> Response {
+        if request.user == UserInfo::default() {
+            request.user = UserInfo::admin("admin");
+        }
+        self.spin.note(|| spin::name_of(&request));
+        self.server().api.respond(request).await
+    }
+
+    /// The fault that stopped the cluster, if any.
+    pub fn failure(&self) -> Option<&str> {
+        self.process.failure.get().map(String::as_str)
+    }
+
+    /// Stops all members, and waits until their logs are written and their containers removed.
+    pub async fn shutdown(&self) {
+        let single = self
+            .running
+            .read()
+            .expect(UNBROKEN)
+            .values()
+            .next()
+            .map(|member| Arc::clone(&member.server));
+        if let Some(server) = single.filter(|_| self.process.is_single()) {
+            server.replica.hand_over().await;
+        }
+        self.process.shutdown.cancel();
+        let members = std::mem::take(&mut *self.running.write().expect(UNBROKEN));
+        let stopping = members
+            .into_values()
+            .map(|member| member.stop(&self.process));
+        futures_util::future::join_all(stopping).await;
+        let ending = std::mem::take(&mut *self.ending.lock().expect(UNBROKEN));
+        futures_util::future::join_all(ending.into_values()).await;
+    }
+
+    /// The server of a member. Fails with [`ErrorKind::Stopped`] if the member is not running.
+    pub fn server_of(&self, id: MemberId) -> ClusterResult<Arc<HttpServer>> {
+        let members = self.running.read().expect(UNBROKEN);
+        let stopped = || {
+            Error::new(
+                ErrorKind::Stopped,
+                format!("member {} is not running", id.0),
+            )
+        };
+        members
+            .get(&id)
+            .map(|member| Arc::clone(&member.server))
+            .ok_or_else(stopped)
+    }
+
+    /// The address at which a member listens, also while it is stopped.
+    pub fn address_of(&self, id: MemberId) -> Option<SocketAddr> {
+        self.process
+            .addresses
+            .read()
+            .expect(UNBROKEN)
+            .get(&id)
+            .copied()
+    }
+
+    /// Like [`Self::request`], for one particular member.
+    pub async fn request_at(&self, id: MemberId, mut request: Request) -> ClusterResult<Response> {
+        if request.user == UserInfo::default() {
+            request.user = UserInfo::admin("admin");
+        }
+        self.spin.note(|| spin::name_of(&request));
+        Ok(self.server_of(id)?.api.respond(request).await)
+    }
+
+    /// Stops a member at once, as a crash would.
+    pub fn kill(&self, id: MemberId) {
+        drop(self.end(id));
+    }
+
+    /// Stops the member in a task that `Cluster::shutdown` waits for. The channel closes when the
+    /// member has stopped.
+    fn end(&self, id: MemberId) -> oneshot::Receiver<()> {
+        let (running, ended) = oneshot::channel();
+        let member = self.running.write().expect(UNBROKEN).remove(&id);
+        if let Some(member) = member {
+            member.cut(&self.process);
+            let process = Arc::clone(&self.process);
+            let ending = tokio::spawn(async move {
+                member.stop(&process).await;
+                drop(running);
+            });
+            self.ending.lock().expect(UNBROKEN).insert(id, ending);
+        }
+        ended
+    }
+
+    /// Stops a member after it has handed over its leadership, and waits for it.
+    pub async fn stop(&self, id: MemberId) {
+        if let Ok(server) = self.server_of(id) {
+            server.replica.hand_over().await;
+        }
+        let _ = self.end(id).await;
+    }
+
+    /// Starts a stopped member again, and waits until it has caught up.
+    pub async fn restart(&self, id: MemberId) -> ClusterResult<()> {
+        if self.server_of(id).is_ok() {
+            return Err(Error::new(
+                ErrorKind::Invalid,
+                format!("member {} is already running", id.0),
+            ));
+        }
+        let ending = self.ending.lock().expect(UNBROKEN).remove(&id);
+        if let Some(ending) = ending {
+            let _ = ending.await;
+        }
+        let listener = match self.address_of(id) {
+            Some(address) => Some((coracle_server::http::listen::bind(address).await?, address)),
+            None => None,
+        };
+        let member = Member::begin(&self.process, id, self.address_of(id))?;
+        let mut views = member.server.replica.views.clone();
+        self.servers.set(id, &member.server);
+        self.running.write().expect(UNBROKEN).insert(id, member);
+        // The view comes with a lock, which would stop the brain for the rest of the start.
+        let current = async { views.wait_for(start::is_bootstrapped).await.map(drop) };
+        let started = match tokio::time::timeout(CATCH_UP_WAIT, current).await {
+            Ok(Ok(())) => self.complete(id, listener).await,
+            Ok(Err(_)) => Err(Error::new(
+                ErrorKind::Stopped,
+                format!("member {} was stopped", id.0),
+            )),
+            Err(_) => {
+                let what = format!(
+                    "member {} found no leader within {} s",
+                    id.0,
+                    CATCH_UP_WAIT.as_secs()
+                );
+                Err(Error::new(ErrorKind::Timeout, what))
+            }
+        };
+        if started.is_err() {
+            // Half a member would be in the way of the next try.
+            self.stop(id).await;
+        }
+        started
+    }
+
+    /// Kills containers of a node, whichever member runs that node.
+    pub fn kill_containers(&self, node: &str, containers: &[ContainerId]) {
+        let running = self.running.read().expect(UNBROKEN);
+        for nodes in running.values().filter_map(|member| member.nodes.as_ref()) {
+            for container in containers {
+                let _ = nodes.send(News::Input(NodeSetInput::Kill(
+                    node.into(),
+                    container.clone(),
+                )));
+            }
+        }
+    }
+}
+
+impl Drop for MemberSet {
+    fn drop(&mut self) {
+        self.process.shutdown.cancel();
+        self.spin.fail_the_test();
+    }
+}

@@ -1,0 +1,57 @@
+//! Sends HTTP requests to a member's router without a socket.
+
+use std::sync::Arc;
+
+use coracle_api::UserInfo;
+use coracle_engine::unavailable;
+use coracle_raft::MemberId;
+use coracle_server::http::{Trusted, body, respond};
+use coracle_store::View;
+
+use super::MemberSet;
+use super::servers::Servers;
+use super::spin::SpinDetector;
+
+impl MemberSet {
+    /// A handle for clients that may outlive this set.
+    pub fn connector(&self) -> Connector {
+        Connector {
+            servers: Arc::clone(&self.servers),
+            spin: Arc::clone(&self.spin),
+        }
+    }
+}
+
+/// The way of a client in this process to the members.
+#[derive(Clone, Debug)]
+pub struct Connector {
+    servers: Arc<Servers>,
+    spin: Arc<SpinDetector>,
+}
+
+impl Connector {
+    /// Sends an administrator's request to one member, or to any.
+    pub async fn send(
+        &self,
+        member: Option<MemberId>,
+        user: &str,
+        mut request: http::Request<axum::body::Body>,
+    ) -> http::Response<axum::body::Body> {
+        self.spin.note(|| {
+            let query = coracle_server::http::query(request.uri().query().unwrap_or_default());
+            super::spin::name(request.method().as_str(), request.uri().path(), &query)
+        });
+        request
+            .extensions_mut()
+            .insert(Trusted(UserInfo::admin(user)));
+        match self.servers.connect(member).await {
+            Ok(server) => respond(server, request).await,
+            Err(refusal) => body::plain(unavailable(&refusal.to_string()).into()),
+        }
+    }
+
+    /// The newest view of the member that answers.
+    pub fn view(&self) -> View {
+        self.servers.best().replica.view()
+    }
+}

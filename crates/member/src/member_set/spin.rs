@@ -1,0 +1,181 @@
+//! Fails a test whose virtual clock cannot advance, because a client sends requests without ever
+//! waiting.
+//!
+//! tokio advances a paused clock only when every task waits. No timer fires during such a loop, so
+//! the requests themselves look at real time.
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::time::{Duration, Instant};
+
+use coracle_replica::clock::Clock;
+use tokio_util::sync::CancellationToken;
+
+/// The real time that requests may take at one virtual instant, unless the builder says otherwise.
+const SPIN_TIMEOUT: Duration = Duration::from_secs(20);
+/// Fewer requests at one virtual instant are no loop.
+const REQUESTS_MIN: u64 = 1_000;
+/// The most that a pause between two requests counts. A longer one is other work, such as a
+/// compilation.
+const PAUSE_MAX: Duration = Duration::from_secs(1);
+/// The most distinct requests that are counted, and the bytes of each name.
+const NAMES_MAX: usize = 1_024;
+const NAME_BYTES_MAX: usize = 256;
+/// How many of them a failure names.
+const NAMES_SHOWN: usize = 5;
+
+/// Watches the requests of the host's clients.
+#[derive(Debug)]
+pub(super) struct SpinDetector {
+    clock: Clock,
+    timeout: Duration,
+    /// Stops the cluster, so that every other wait ends and reports `failure`.
+    stop: CancellationToken,
+    failure: Arc<OnceLock<String>>,
+    burst: Mutex<Burst>,
+    verdict: OnceLock<String>,
+}
+
+/// The requests of one virtual instant.
+#[derive(Debug, Default)]
+struct Burst {
+    at: Option<coracle_base::Instant>,
+    last: Option<Instant>,
+    took: Duration,
+    requests: u64,
+    by_name: BTreeMap<String, u64>,
+}
+
+impl SpinDetector {
+    pub(super) fn new(
+        clock: Clock,
+        timeout: Option<Duration>,
+        stop: CancellationToken,
+        failure: Arc<OnceLock<String>>,
+    ) -> Self {
+        let timeout = timeout.unwrap_or(SPIN_TIMEOUT);
+        Self {
+            clock,
+            timeout,
+            stop,
+            failure,
+            burst: Mutex::default(),
+            verdict: OnceLock::new(),
+        }
+    }
+
+    /// Counts a request. Once the clock has stood still for too long, it panics, which ends the
+    /// caller's loop.
+    pub(super) fn note(&self, name: impl FnOnce() -> String) {
+        if !self.clock.is_virtual() {
+            return;
+        }
+        let mut burst = self.burst.lock().unwrap_or_else(PoisonError::into_inner);
+        burst.add(self.clock.now().mono, Instant::now(), name);
+        if burst.requests >= REQUESTS_MIN && burst.took >= self.timeout {
+            let _ = self
+                .failure
+                .set(self.verdict.get_or_init(|| burst.describe()).clone());
+            self.stop.cancel();
+        }
+        drop(burst);
+        self.fail_the_test();
+    }
+
+    /// Panics if a client has spun. The first panic may have ended only a spawned task, whose
+    /// result no test reads.
+    pub(super) fn fail_the_test(&self) {
+        if let Some(verdict) = self.verdict.get().filter(|_| !std::thread::panicking()) {
+            panic!("{verdict}");
+        }
+    }
+}
+
+impl Burst {
+    fn add(&mut self, at: coracle_base::Instant, real: Instant, name: impl FnOnce() -> String) {
+        if self.at != Some(at) {
+            *self = Self {
+                at: Some(at),
+                ..Self::default()
+            };
+        }
+        self.took += self
+            .last
+            .replace(real)
+            .map_or(Duration::ZERO, |last| (real - last).min(PAUSE_MAX));
+        self.requests += 1;
+        let mut name = name();
+        name.truncate(name.floor_char_boundary(NAME_BYTES_MAX));
+        // A loop may begin after many other requests, so single ones give their places up.
+        if self.by_name.len() >= NAMES_MAX && !self.by_name.contains_key(&name) {
+            self.by_name.retain(|_, count| {
+                *count /= 2;
+                *count > 0
+            });
+        }
+        if self.by_name.len() < NAMES_MAX || self.by_name.contains_key(&name) {
+            *self.by_name.entry(name).or_default() += 1;
+        }
+    }
+
+    fn describe(&self) -> String {
+        let mut text = format!(
+            "the virtual clock cannot advance: clients sent {} requests in {:.1} s of real time, and never waited. The most frequent:\n",
+            self.requests,
+            self.took.as_secs_f32()
+        );
+        let mut names: Vec<_> = self.by_name.iter().collect();
+        names.sort_by_key(|(_, count)| std::cmp::Reverse(**count));
+        for (name, count) in names.into_iter().take(NAMES_SHOWN) {
+            let _ = writeln!(text, "{count:>9}  {name}");
+        }
+        text + "Give the loop a back-off or a sleep. If the test needs these requests, raise `ClusterBuilder::spin_timeout`."
+    }
+}
+
+/// The name of a request, without the parts of its query that change in a loop.
+pub(super) fn name(method: &str, path: &str, query: &[(String, String)]) -> String {
+    let is_watch = query
+        .iter()
+        .any(|(name, value)| name == "watch" && !matches!(value.as_str(), "false" | "0"));
+    format!("{} {path}", if is_watch { "WATCH" } else { method })
+}
+
+/// The same for a plain request.
+pub(super) fn name_of(request: &coracle_api::Request) -> String {
+    name(
+        &format!("{:?}", request.method).to_uppercase(),
+        &request.path,
+        &request.query,
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_loop_is_named_after_any_number_of_single_requests_and_a_long_pause_counts_little() {
+        let mut burst = Burst::default();
+        let at = coracle_base::Instant::ZERO;
+        let real = Instant::now();
+        for number in 0..3 * NAMES_MAX {
+            burst.add(at, real, || format!("GET /{number}"));
+        }
+        for _ in 0..10 {
+            burst.add(at, real + Duration::from_mins(1), || "PUT /loop".into());
+        }
+        assert!(burst.by_name.len() <= NAMES_MAX);
+        assert_eq!(
+            (burst.describe().lines().nth(1).map(str::trim), burst.took),
+            (Some("10  PUT /loop"), PAUSE_MAX)
+        );
+        burst.add(
+            at + Duration::from_millis(1),
+            real + Duration::from_mins(2),
+            || "PUT /loop".into(),
+        );
+        assert_eq!((burst.requests, burst.took), (1, Duration::ZERO));
+    }
+}

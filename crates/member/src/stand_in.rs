@@ -1,0 +1,92 @@
+//! The settings with which a cluster stands in for kube-apiserver in a test suite.
+//! `coracle envtest` reads them from that server's flags.
+
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+
+use coracle_apiserver::{Components, ServerOptions};
+use coracle_credentials::tls::{self, Authority};
+use coracle_replica::{Error, ErrorKind};
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+
+/// A test suite's settings for its API server. Such a cluster opens no port of a Service, because
+/// suites run side by side.
+#[derive(Clone, Default)]
+pub struct StandIn {
+    /// The certificate chain that the server shows, PEM.
+    pub certificate: String,
+    /// Its private key, PEM.
+    pub key: String,
+    /// The authorities of client certificates beside the cluster's own, PEM.
+    pub client_authorities: Option<String>,
+    /// The issuer of ServiceAccount tokens.
+    pub issuer: Option<String>,
+    /// The P-256 key that signs those tokens, PEM (PKCS #8).
+    pub token_key: Option<String>,
+    /// The first address and the prefix length of the range of Services.
+    pub service_range: Option<(Ipv4Addr, u8)>,
+    /// The lowest and the highest node port.
+    pub node_ports: Option<(u16, u16)>,
+    /// The parts that the cluster has.
+    pub components: Components,
+}
+
+impl std::fmt::Debug for StandIn {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("StandIn")
+            .field("components", &self.components)
+            .finish_non_exhaustive()
+    }
+}
+
+impl StandIn {
+    /// Changes the API server's options to the suite's.
+    pub(crate) fn configure(&self, options: &mut ServerOptions) {
+        let ranges = &mut options.ranges;
+        (ranges.service_network, ranges.service_prefix) = self
+            .service_range
+            .unwrap_or((ranges.service_network, ranges.service_prefix));
+        ranges.node_ports = self.node_ports.unwrap_or(ranges.node_ports);
+        options.components = self.components;
+        if let Some(issuer) = &self.issuer {
+            options.issuer.clone_from(issuer);
+        }
+        // Aggregated API servers learn the authorities of clients from this text.
+        options
+            .ca_certificate
+            .extend(self.client_authorities.as_deref());
+    }
+
+    /// The TLS configuration of the API server.
+    pub(crate) fn tls(&self, own: &Authority) -> Result<Arc<rustls::ServerConfig>, Error> {
+        let mut roots = Arc::unwrap_or_clone(own.roots()?);
+        if let Some(text) = &self.client_authorities {
+            let what = "the clients' authority";
+            for certificate in certificates(what, text)? {
+                roots
+                    .add(certificate)
+                    .map_err(|error| unusable(what, error))?;
+            }
+        }
+        let chain = certificates("the server's certificate", &self.certificate)?;
+        let what = "the server's key";
+        let key = PrivateKeyDer::from_pem_slice(self.key.as_bytes())
+            .map_err(|error| unusable(what, error))?;
+        let shown = CertifiedKey::from_der(chain, key, &tls::provider())
+            .map_err(|error| unusable(what, error))?;
+        tls::server_config(Arc::new(roots), Arc::new(SingleCertAndKey::from(shown)))
+    }
+}
+
+fn certificates(what: &str, pem: &str) -> Result<Vec<CertificateDer<'static>>, Error> {
+    match CertificateDer::pem_slice_iter(pem.as_bytes()).collect::<Result<Vec<_>, _>>() {
+        Ok(found) if found.is_empty() => Err(unusable(what, "the file has no certificate")),
+        found => found.map_err(|error| unusable(what, error)),
+    }
+}
+
+fn unusable(what: &str, why: impl std::fmt::Display) -> Error {
+    Error::new(ErrorKind::Certificate, format!("{what} is unusable: {why}"))
+}

@@ -1,0 +1,487 @@
+//! The start of a cluster: from the options to members that answer.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, RwLock};
+use std::time::Duration;
+
+use coracle_api::ObjectKey;
+use coracle_api::resources::{CLUSTER_ROLE_BINDINGS, NAMESPACES, NODES, SERVICES};
+use coracle_base::{Rng, Timestamp};
+use coracle_credentials::identity::Identity;
+use coracle_credentials::keyring::Keyring;
+use coracle_credentials::tls::random_token;
+use coracle_disk::{DataDirectory, Life, has_log};
+use coracle_engine::{MemberRecord, small_members};
+#[cfg(target_os = "linux")]
+use coracle_network::host_network::Privileged;
+use coracle_peers::join;
+use coracle_raft::MemberId;
+use coracle_replica::clock::Clock;
+use coracle_replica::member_file::MemberFile;
+use coracle_replica::{Error, ErrorKind, settings};
+use coracle_server::audit::AuditLog;
+use coracle_server::http;
+use coracle_store::View;
+use futures_util::future::{BoxFuture, join_all};
+use tokio::net::TcpListener;
+use tokio::runtime::{Handle, RuntimeFlavor};
+use tokio::sync::mpsc;
+use tokio_util::sync::CancellationToken;
+
+use crate::config::{ClusterClock, ClusterConfig};
+use crate::member::{Member, Process};
+use crate::member_set::MemberSet;
+
+#[cfg(feature = "docker")]
+mod docker;
+mod fake_nodes;
+mod machine;
+pub mod node;
+#[cfg(feature = "docker")]
+mod range;
+mod real_node;
+mod registration;
+mod resources;
+
+/// How long a start may take before it is given up.
+const START_WAIT: Duration = Duration::from_secs(30);
+/// How many orders about members wait.
+const ORDERS_MAX: usize = 16;
+/// The most members that make sense: each write waits for more than half of them.
+const MEMBERS_MAX: u64 = 7;
+/// The wall time at which virtual time begins, the same in every run: 2026-01-01T00:00:00Z.
+const VIRTUAL_START: Timestamp = Timestamp::from_secs(1_767_225_600);
+
+/// The sockets that members listen at, with their addresses.
+type Listeners = BTreeMap<MemberId, (TcpListener, SocketAddr)>;
+
+/// Starts a cluster; see `ClusterBuilder::start`.
+///
+/// Without the box, each embedding program and each test program would compile the whole start
+/// again.
+pub fn start(mut options: ClusterConfig) -> BoxFuture<'static, Result<MemberSet, Error>> {
+    Box::pin(async move {
+        check(&options)?;
+        let audit = options
+            .audit
+            .as_ref()
+            .map(AuditLog::start)
+            .transpose()?
+            .map(Arc::new);
+        let mut listeners = listen(&options).await?;
+        let opened = options
+            .data_dir
+            .as_deref()
+            .map(|path| DataDirectory::open(path, options.key_dir.as_deref()));
+        let directory = opened.transpose()?;
+        let life = directory.as_ref().map_or(Life::New, DataDirectory::life);
+        let address = listeners.get(&MemberId(1)).map(|(_, address)| *address);
+        let member_file = open_member_file(&options, directory.as_ref(), life, address).await?;
+        if let Some(directory) = &directory {
+            let first = member_file
+                .as_ref()
+                .map_or(MemberId(1), |member_file| member_file.id);
+            // A member that joined just now has its log already.
+            let life = if member_file
+                .as_ref()
+                .is_some_and(|member_file| member_file.joined)
+            {
+                Life::Known
+            } else {
+                life
+            };
+            for id in (first.0..first.0 + options.members_or_one()).map(MemberId) {
+                coracle_disk::prepare(
+                    &directory.of_member(id, options.members_or_one()),
+                    id,
+                    life,
+                )?;
+            }
+        }
+        if let Some(member_file) = &member_file
+            && let Some(listener) = listeners.remove(&MemberId(1))
+        {
+            listeners.insert(member_file.id, listener);
+        }
+        let token_key = options
+            .stand_in
+            .as_ref()
+            .and_then(|stand_in| stand_in.token_key.as_deref());
+        let identity = match &directory {
+            Some(directory) => Identity::kept_in(directory, options.pod_range)?,
+            None => Identity::generate(options.pod_range, token_key)?,
+        };
+        options
+            .follow_pod_range(identity.pod_range)
+            .map_err(|why| Error::new(ErrorKind::Invalid, why))?;
+        let clock = match options.clock {
+            ClusterClock::System => Clock::system(),
+            ClusterClock::Virtual => Clock::virtual_from(VIRTUAL_START),
+        };
+        let rng = Rng::seeded(options.seed.map_or_else(random_seed, Ok)?);
+        let addresses = listeners
+            .iter()
+            .map(|(id, (_, address))| (*id, *address))
+            .collect();
+        #[cfg(target_os = "linux")]
+        let privileged = {
+            #[cfg(feature = "docker")]
+            let helpers = docker::helpers(&options, &identity);
+            #[cfg(not(feature = "docker"))]
+            let helpers = None;
+            Arc::new(Privileged::new(helpers))
+        };
+        let (orders, taken) = mpsc::channel(ORDERS_MAX);
+        let process = Arc::new(Process {
+            #[cfg(target_os = "linux")]
+            privileged,
+            faults: options.allows_faults.then(Arc::default),
+            settings: options,
+            keyring: Arc::new(Keyring::new(identity, directory.clone())),
+            directory,
+            clock,
+            rng: Mutex::new(rng),
+            peers: Arc::default(),
+            nodes: Arc::default(),
+            images: Arc::default(),
+            logs: Arc::default(),
+            traffic: Arc::default(),
+            open_ports: Arc::default(),
+            disks: Mutex::default(),
+            addresses: RwLock::new(addresses),
+            member_file,
+            shutdown: CancellationToken::new(),
+            audit,
+            failure: Arc::default(),
+            orders: (orders, tokio::sync::Mutex::new(taken)),
+        });
+        if let Some(directory) = &process.settings.data_dir {
+            process.logs.keep_in(&directory.join("logs"))?;
+        }
+        process.connect(address)?;
+        start_members(process, listeners).await
+    })
+}
+
+/// Starts the members of a process: first their brains, and their other parts once the cluster can
+/// be used.
+async fn start_members(
+    process: Arc<Process>,
+    mut listeners: Listeners,
+) -> Result<MemberSet, Error> {
+    let mut members = BTreeMap::new();
+    // After a failure the caller may try again at once, and needs the directory and the address for
+    // that.
+    if let Err(error) = begin(&process, &mut members, &mut listeners) {
+        process.shutdown.cancel();
+        join_all(members.into_values().map(|member| member.stop(&process))).await;
+        return Err(error);
+    }
+    let cluster = MemberSet::new(Arc::clone(&process), members);
+    if let Err(error) = complete(&process, &cluster, listeners).await {
+        cluster.shutdown().await;
+        return Err(error);
+    }
+    Ok(cluster)
+}
+
+/// Starts each member's brain. After a failure, `members` holds the running members.
+fn begin(
+    process: &Process,
+    members: &mut BTreeMap<MemberId, Member>,
+    listeners: &mut Listeners,
+) -> Result<(), Error> {
+    for id in process.members() {
+        let member = Member::begin(process, id, listeners.get(&id).map(|(_, address)| *address))?;
+        let member = members.entry(id).or_insert(member);
+        // This member can answer nothing before it hears its remote peers.
+        if process.peers.network().is_some()
+            && let Some((listener, address)) = listeners.remove(&id)
+        {
+            member.serve(process, listener, address)?;
+        }
+    }
+    Ok(())
+}
+
+/// Waits for the bootstrap, and starts all other parts of the members.
+async fn complete(
+    process: &Process,
+    cluster: &MemberSet,
+    mut listeners: Listeners,
+) -> Result<(), Error> {
+    let mut bootstrapped = std::pin::pin!(
+        cluster.until_bootstrapped(process.settings.start_timeout.unwrap_or(START_WAIT))
+    );
+    tokio::select! {
+        biased;
+        ended = &mut bootstrapped => ended?,
+        Some(id) = alone(process, cluster) => {
+            cluster.start_node(id).await?;
+            bootstrapped.await?;
+        }
+    }
+    let is_worker = process.worker().is_some();
+    if !is_worker {
+        cluster.list_members().await?;
+    }
+    let asked = &process.settings.cluster_settings;
+    if !asked.is_empty() {
+        let asked = serde_json::to_vec(asked).unwrap_or_default();
+        settings::change(&cluster.server().replica, &asked)
+            .await
+            .map_err(|status| Error::api(&status))?;
+    }
+    warn_of_little_memory(cluster);
+    for id in process.members() {
+        cluster.complete(id, listeners.remove(&id)).await?;
+    }
+    fake_nodes::make(&process.settings, &cluster.server().api).await?;
+    if is_worker {
+        // The host of a full member applies the Services, and their DaemonSets find this node by
+        // its labels.
+        return Ok(());
+    }
+    cluster
+        .publish_services(process.settings.start_timeout.unwrap_or(START_WAIT))
+        .await
+}
+
+/// Warns if this machine has too little memory for the cluster that it has joined.
+fn warn_of_little_memory(cluster: &MemberSet) {
+    let server = cluster.server();
+    let own = server.origin.id;
+    let small = small_members(&server.api.options, &server.replica.view(), own);
+    if let Some(member) = small.iter().find(|member| member.id == own) {
+        tracing::warn!("{}", member.warning);
+    }
+}
+
+/// Waits until a restarted member of several machines has found no majority, and its stored state
+/// has its node.
+async fn alone(process: &Process, cluster: &MemberSet) -> Option<MemberId> {
+    let id = process
+        .peers
+        .network()
+        .filter(|_| process.settings.has_node())?
+        .me;
+    let node = ObjectKey::new(NODES, "", &process.name_of(id));
+    let replica = Arc::clone(&cluster.server().replica);
+    replica
+        .local_views
+        .clone()
+        .wait_for(|view| view.object(&node).is_some())
+        .await
+        .ok()?;
+    (!replica.is_current()).then_some(id)
+}
+
+/// Whether the bootstrap has created the objects that members and nodes read at their start. The
+/// cluster is then usable. The list of members is written after the first start. From then on a
+/// user may have deleted the Service of the cluster's DNS, or a default binding.
+pub fn is_bootstrapped(view: &View) -> bool {
+    let has_service = |namespace, name| {
+        view.object(&ObjectKey::new(SERVICES, namespace, name))
+            .is_some()
+    };
+    has_service("default", "kubernetes")
+        && ((has_service("kube-system", "kube-dns") && has_roles(view))
+            || !MemberRecord::all(view).is_empty())
+        && view
+            .object(&ObjectKey::new(NAMESPACES, "", "default"))
+            .is_some()
+}
+
+/// The bootstrap creates the default bindings last, after their roles.
+pub(crate) fn has_roles(view: &View) -> bool {
+    view.object(&ObjectKey::new(CLUSTER_ROLE_BINDINGS, "", "cluster-admin"))
+        .is_some()
+}
+
+/// The name of a member, which its node has, too.
+pub(crate) fn name_of(options: &ClusterConfig, id: MemberId) -> String {
+    let name = match &options.name {
+        Some(name) => name.clone(),
+        None if options.data_dir.is_some() => machine::hostname(),
+        None => "coracle".into(),
+    };
+    if options.members_or_one() == 1 {
+        name
+    } else {
+        format!("{name}-{}", id.0)
+    }
+}
+
+/// Refuses conflicting options.
+fn check(options: &ClusterConfig) -> Result<(), Error> {
+    let invalid = |message: &str| Err(Error::new(ErrorKind::Invalid, message));
+    let Ok(runtime) = Handle::try_current() else {
+        return invalid("a cluster must start inside a tokio runtime");
+    };
+    if options.nodes.is_some_and(|nodes| nodes > 1) {
+        return invalid("a member has at most one real node; use fake nodes for more");
+    }
+    options
+        .checked_functions()
+        .map_err(|why| Error::new(ErrorKind::Invalid, why))?;
+    #[cfg(feature = "wasm")]
+    for image in &options.images {
+        coracle_images::check(&image.name, &image.bytes)
+            .or_else(|error| invalid(&error.to_string()))?;
+    }
+    options
+        .limits
+        .check()
+        .map_err(|why| Error::new(ErrorKind::Invalid, why))?;
+    options
+        .check_pod_range()
+        .and(fake_nodes::check(options))
+        .map_err(|why| Error::new(ErrorKind::Invalid, why))?;
+    if let Some(name) = options
+        .name
+        .as_deref()
+        .filter(|name| !coracle_api::selector::is_dns_subdomain(name))
+    {
+        return invalid(&format!(
+            "{name:?} cannot be the name of a node: lower case letters, digits, '-' and '.'"
+        ));
+    }
+    if let Some(name) = options
+        .tls_sans
+        .iter()
+        .find(|name| coracle_credentials::tls::alternative_name(name).is_none())
+    {
+        return invalid(&format!(
+            "{name:?} cannot be in the API server's certificate: it is neither a DNS name nor an IP address"
+        ));
+    }
+    let members = options.members_or_one();
+    if options.join.is_some()
+        && (options.data_dir.is_none() || options.listen.is_none() || members != 1)
+    {
+        return invalid(
+            "a join needs exactly one member, a data directory and a listening address",
+        );
+    }
+    if !(1..=MEMBERS_MAX).contains(&members) || members.is_multiple_of(2) {
+        return invalid(
+            "a cluster has 1, 3, 5 or 7 members: an even number tolerates no more failures than the odd number below it",
+        );
+    }
+    if let Some(directory) = &options.data_dir {
+        // One more member would begin with a log of its own, and the others would not know it.
+        let last = (1..=MEMBERS_MAX).rfind(|id| has_log(&directory.join(format!("member-{id}"))));
+        // The number of members is odd. A missing log is reported later, with its remedy.
+        let several = last.map_or(0, |id| if id.is_multiple_of(2) { id + 1 } else { id });
+        let is_single = has_log(directory);
+        if (is_single && members > 1) || (several > 0 && (members == 1 || several != members)) {
+            let message = format!(
+                "{} holds a cluster with a different number of members",
+                directory.display()
+            );
+            return Err(Error::new(ErrorKind::DataDirectory, message));
+        }
+    }
+    if options.clock == ClusterClock::System {
+        return Ok(());
+    }
+    if runtime.runtime_flavor() != RuntimeFlavor::CurrentThread {
+        return invalid(
+            "a cluster under virtual time needs a current_thread runtime, because only that one can pause tokio's clock",
+        );
+    }
+    if options.data_dir.is_some() {
+        return invalid(
+            "a cluster under virtual time must be in memory, because a disk does not follow virtual time",
+        );
+    }
+    if options.listen.is_some() {
+        return invalid(
+            "a cluster under virtual time cannot listen, because its clients would not share its clock",
+        );
+    }
+    Ok(())
+}
+
+/// Opens the sockets that were asked for: the first member's at its address, the others' at the
+/// ports behind it.
+async fn listen(options: &ClusterConfig) -> Result<Listeners, Error> {
+    let mut listeners = BTreeMap::new();
+    let Some(first) = options.listen else {
+        return Ok(listeners);
+    };
+    for id in 1..=options.members_or_one() {
+        let mut address = first;
+        if address.port() != 0 {
+            address.set_port(
+                address
+                    .port()
+                    .saturating_add(u16::try_from(id - 1).unwrap_or(u16::MAX)),
+            );
+        }
+        let listener = http::listen::bind(address).await?;
+        let address = listener.local_addr().map_err(|source| {
+            Error::new(ErrorKind::Listen, "the listening socket has no address").because(source)
+        })?;
+        listeners.insert(MemberId(id), (listener, address));
+    }
+    Ok(listeners)
+}
+
+/// The member file of a member that can have remote peers: the stored one, the founder's, or a new
+/// one from joining. `None` where no member can join.
+async fn open_member_file(
+    options: &ClusterConfig,
+    directory: Option<&DataDirectory>,
+    life: Life,
+    address: Option<SocketAddr>,
+) -> Result<Option<MemberFile>, Error> {
+    let (Some(directory), Some(address), 1) = (directory, address, options.members_or_one()) else {
+        let refuse = |directory: &DataDirectory| {
+            MemberFile::check_is_full(directory.path(), "it needs a listening address")
+        };
+        return directory.map_or(Ok(()), refuse).map(|()| None);
+    };
+    // A member file without keys was asked for, and the answer did not get to the disk.
+    let found = MemberFile::read(directory.path())?.filter(|_| life == Life::Known);
+    let mut member_file = match (found, &options.join) {
+        (Some(member_file), Some(join)) if !join.is_for(directory, &member_file)? => {
+            return Err(Error::new(ErrorKind::Invalid, other_cluster(directory)));
+        }
+        (Some(MemberFile { worker: None, .. }), Some(join)) if join.worker => {
+            let message = "this member has the cluster's keys: remove it, and join as a worker with an empty directory";
+            return Err(Error::new(ErrorKind::Invalid, message));
+        }
+        (Some(member_file), _) => member_file,
+        (None, Some(join)) => {
+            if life == Life::Known {
+                return Err(Error::new(ErrorKind::Invalid, other_cluster(directory)));
+            }
+            join::join(join, directory, name_of(options, MemberId(1)), address).await?
+        }
+        (None, None) => MemberFile::founder(name_of(options, MemberId(1))),
+    };
+    match member_file.listen.replace(address) {
+        None => member_file.write(directory)?,
+        Some(last) if last == address => {}
+        // A full disk must not stop the start.
+        Some(_) => {
+            if let Err(error) = member_file.write(directory) {
+                tracing::warn!(%error, "the new address is not kept, so the next start needs it again");
+            }
+        }
+    }
+    Ok(Some(member_file))
+}
+
+fn other_cluster(directory: &DataDirectory) -> String {
+    let path = directory.path().display();
+    let deletion = coracle_node_driver::claims::advice_to_delete(directory.path());
+    format!("{path} holds a member of another cluster: join with an empty directory, or {deletion}")
+}
+
+fn random_seed() -> Result<u64, Error> {
+    let token = random_token()?;
+    u64::from_str_radix(&token[..16], 16).map_err(|_| Error::randomness())
+}

@@ -1,0 +1,141 @@
+//! The start of a node that runs containers on Docker Engine beside WebAssembly.
+
+use std::net::{Ipv4Addr, SocketAddrV4};
+use std::path::Path;
+use std::sync::Arc;
+
+use coracle_api::ObjectKey;
+use coracle_api::resources::NODES;
+use coracle_credentials::identity::Identity;
+use coracle_network::host_network::{Helpers, SourceNat, Starting};
+use coracle_node::{NodeConfig, RuntimeInfo};
+use coracle_node_driver::node::{Known, Part, Runtimes};
+use coracle_replica::{Error, ErrorKind};
+use coracle_runtime::{ByteStream, Runtime, RuntimeKind};
+use coracle_runtime_docker::{
+    Connector, DockerOptions, DockerRuntime, HelperOptions, start_helper,
+};
+use coracle_server::api_server::ApiServer;
+use futures_util::future::BoxFuture;
+
+use super::range;
+use super::real_node::Making;
+use crate::config::{ClusterClock, ClusterConfig};
+use crate::member::Process;
+
+/// The most processes and threads of a container, which contains a fork bomb.
+const PROCESSES_MAX: u32 = 4_096;
+
+/// The Engine's socket, where containers are wanted; no Engine knows virtual time.
+pub(super) fn socket(options: &ClusterConfig) -> Option<&Path> {
+    options
+        .docker
+        .as_deref()
+        .filter(|_| options.clock == ClusterClock::System)
+}
+
+/// Starts helpers on the Engine that change the host's network.
+#[derive(Debug)]
+struct OnEngine(HelperOptions);
+
+impl Helpers for OnEngine {
+    fn start(&self) -> Starting {
+        Box::pin(start_helper(self.0.clone()))
+    }
+}
+
+#[derive(Debug)]
+struct Translated(Arc<SourceNat>);
+
+impl Connector for Translated {
+    fn connect(
+        &self,
+        client: Ipv4Addr,
+        to: SocketAddrV4,
+    ) -> BoxFuture<'static, std::io::Result<ByteStream>> {
+        Box::pin(Arc::clone(&self.0).connect(client, to))
+    }
+}
+
+/// The launcher of host network helpers, if the program can act as one and an Engine is configured.
+pub(super) fn helpers(options: &ClusterConfig, identity: &Identity) -> Option<Box<dyn Helpers>> {
+    let arguments = options.host_network_helper.clone()?;
+    let socket = socket(options)?.to_owned();
+    Some(Box::new(OnEngine(HelperOptions {
+        socket,
+        cluster: identity.short_name(),
+        arguments,
+    })))
+}
+
+/// A range for the pods of a new node that the Engine has free; `None` for a node that the cluster
+/// has already.
+pub(super) async fn free_range(
+    process: &Process,
+    api: &ApiServer,
+    config: &NodeConfig,
+) -> Option<(Ipv4Addr, u8)> {
+    let socket = socket(&process.settings)?;
+    let view = api.replica.local_view();
+    if view
+        .object(&ObjectKey::new(NODES, "", &config.name))
+        .is_some()
+    {
+        return None;
+    }
+    let mut docker = options(process, config, socket);
+    docker.state_dir.clone_from(&process.settings.data_dir);
+    range::reserve(&view, &api.options, docker, config.capacity.pods).await
+}
+
+/// Starts both runtimes, and records the Engine's features in the node's configuration.
+pub(super) fn beside_wasm(
+    making: &Making<'_>,
+    config: &mut NodeConfig,
+    socket: &Path,
+) -> Result<Arc<dyn Runtime>, Error> {
+    let known = Arc::new(Known::new(Arc::clone(&making.host)));
+    let part = |runtime| {
+        Arc::new(Part {
+            runtime,
+            host: Arc::clone(&making.host),
+            known: Arc::clone(&known),
+        })
+    };
+    let wasm = making.wasm(config, part(RuntimeKind::Wasm))?;
+    let mut docker = options(making.process, config, socket);
+    docker.state_dir = making.folder.map(|folder| folder.join("docker"));
+    if making.process.settings.host_network {
+        let nat = SourceNat::new(Arc::clone(&making.process.privileged), docker.subnet().1);
+        docker.connector = Some(Arc::new(Translated(nat)));
+    }
+    let docker = DockerRuntime::new(docker, part(RuntimeKind::Container)).map_err(|source| {
+        Error::new(
+            ErrorKind::Runtime,
+            "the container runtime cannot be started",
+        )
+        .because(source)
+    })?;
+    making
+        .process
+        .images
+        .set_docker(&config.name, Arc::clone(&docker));
+    if making.folder.is_none() {
+        config.protected_paths.push(docker.state_dir().to_owned());
+    }
+    config
+        .runtimes
+        .insert(RuntimeKind::Container, RuntimeInfo::docker());
+    config.processes_max = Some(PROCESSES_MAX);
+    Ok(Arc::new(Runtimes::new(wasm, docker, known)))
+}
+
+fn options(process: &Process, config: &NodeConfig, socket: &Path) -> DockerOptions {
+    let mut options = DockerOptions::new(
+        process.keyring.identity().short_name(),
+        &config.name,
+        config.pod_range,
+    );
+    socket.clone_into(&mut options.socket);
+    options
+}

@@ -1,0 +1,391 @@
+//! The start of the node that runs pods: its place in the cluster, its runtimes, and the agent,
+//! which goes on where it was.
+
+use std::path::Path;
+use std::sync::{Arc, OnceLock};
+
+#[cfg(feature = "wasm")]
+use coracle_api::annotations::interfaces;
+use coracle_disk::DataDirectory;
+use coracle_node::{Capacity, NodeAgent, NodeConfig, RuntimeFeature, RuntimeInfo};
+#[cfg(feature = "wasm")]
+use coracle_node_driver::images;
+use coracle_node_driver::key_values::pods::Pods;
+use coracle_node_driver::node::{Host, Joining, Keeper, News};
+use coracle_replica::{Error, ErrorKind};
+use coracle_runtime::{Runtime, RuntimeHost, RuntimeKind};
+use coracle_runtime_function::{FunctionOptions, FunctionRuntime};
+#[cfg(feature = "wasm")]
+use coracle_runtime_wasm::Interface;
+#[cfg(feature = "wasm")]
+use coracle_runtime_wasm::NodeMemory;
+#[cfg(feature = "wasm")]
+use coracle_runtime_wasm::Placement;
+#[cfg(feature = "wasm")]
+use coracle_runtime_wasm::WASMTIME_VERSION;
+#[cfg(feature = "wasm")]
+use coracle_runtime_wasm::WasmRuntime;
+use tokio::sync::mpsc;
+
+use super::machine::{describe_machine, machine_capacity};
+use super::registration::register;
+use super::resources::{
+    Meter, {self},
+};
+use crate::config::ClusterClock;
+use crate::member::{Member, Process};
+use crate::services;
+
+/// A node's capacity under virtual time.
+const VIRTUAL_CAPACITY: Capacity = Capacity {
+    cpu_millis: 4_000,
+    memory: 8 << 30,
+    pods: 110,
+};
+
+/// Makes the node that runs pods, and its Node object unless the cluster has it.
+pub(super) async fn join(
+    process: &Process,
+    member: &mut Member,
+    news: &mpsc::UnboundedSender<News>,
+) -> Result<Joining, Error> {
+    let options = &process.settings;
+    let api = &Arc::clone(&member.api);
+    let directory = process.directory_of(member.id);
+    let address = process.node_address(member.id);
+    let mut config = NodeConfig::new(process.name_of(member.id));
+    config.service_account_tokens = true;
+    #[cfg(target_os = "linux")]
+    if options.host_network && process.privileged.ready().await.is_ok() {
+        // Where the host's network leads there, containers ask the cluster's DNS.
+        config.cluster_dns = coracle_network::dns::address(&api.replica.local_view())
+            .into_iter()
+            .collect();
+    }
+    let functions = options
+        .checked_functions()
+        .map_err(|why| Error::new(ErrorKind::Invalid, why))?;
+    name_runtimes(&mut config, !functions.is_empty())?;
+    services::describe(&mut config, functions.keys(), &options.services);
+    let memory_max = match options.clock {
+        ClusterClock::System => {
+            if let Some(address) = address {
+                config.address = address;
+            }
+            config.port = api
+                .data_plane
+                .api_address
+                .filter(|_| !api.replica.is_worker)
+                .map_or(0, |at| at.port());
+            config.capacity = options.capacity_or(machine_capacity);
+            describe_machine(&mut config, options.data_dir.as_deref());
+            for runtime in config.runtimes.values_mut() {
+                runtime.features.insert(RuntimeFeature::HostPaths);
+            }
+            resources::reserve(options, &mut config)?
+        }
+        // Nothing of the machine's shows: runs are alike on any.
+        ClusterClock::Virtual => {
+            config.capacity = options.capacity_or(|| VIRTUAL_CAPACITY);
+            config.capacity.memory
+        }
+    };
+    #[cfg(not(feature = "wasm"))]
+    let _ = memory_max;
+    #[cfg(feature = "wasm")]
+    let (placement, memory) = match options.clock {
+        ClusterClock::System => {
+            let threshold = config
+                .eviction
+                .of(coracle_node::Signal::Memory, config.capacity.memory);
+            let new = || Arc::new(NodeMemory::new(memory_max).with_eviction_threshold(threshold));
+            let memory = process.images.guest_memory.get_or_init(new);
+            (Placement::Threads, Arc::clone(memory))
+        }
+        ClusterClock::Virtual => {
+            let placement = Placement::Inline {
+                wall: api.replica.now().wall,
+                seed: api.fork_rng().next_u64(),
+            };
+            (placement, Arc::new(NodeMemory::new(memory_max)))
+        }
+    };
+    #[cfg(feature = "docker")]
+    let range = super::docker::free_range(process, api, &config).await;
+    #[cfg(not(feature = "docker"))]
+    let range = None;
+    config.labels.insert(api.node_role().into(), String::new());
+    register(api, &mut config, range).await?;
+    if let Some(request) = services::withdrawal(&api.replica.local_view(), &config) {
+        let own = Arc::clone(api);
+        let mut views = api.replica.views.clone();
+        let withdrawal = async move {
+            let is_current = views
+                .wait_for(coracle_replica::replica::has_state)
+                .await
+                .is_ok();
+            if is_current && let Some(status) = own.respond(request).await.failure() {
+                tracing::warn!(
+                    error = status.message,
+                    "the Node still names the functions of an earlier start"
+                );
+            }
+        };
+        if api.replica.is_current() {
+            withdrawal.await;
+        } else {
+            drop(tokio::spawn(withdrawal));
+        }
+    }
+    let host = Arc::new(Host {
+        node: config.name.clone(),
+        news: news.clone(),
+        logs: Arc::clone(&process.logs),
+        options: Arc::clone(&api.options),
+        key_values: Arc::new(Pods::new(Arc::clone(&api.key_values))),
+        data_plane: Arc::downgrade(&api.data_plane),
+        functions: OnceLock::new(),
+    });
+    let folder = directory.as_ref().map(DataDirectory::path);
+    protect(process, folder, &mut config)?;
+    if options.clock == ClusterClock::System {
+        let images = Arc::clone(&process.images);
+        let shutdown = api.replica.shutdown.clone();
+        let meter = Meter {
+            images,
+            shutdown,
+            node: config.name.clone(),
+            folder: folder.map_or_else(std::env::temp_dir, Path::to_owned),
+            #[cfg(feature = "wasm")]
+            guests: Arc::clone(&memory),
+        };
+        member.spawn("the measurement of the machine", meter.run(news.clone()));
+    }
+    #[cfg(feature = "wasm")]
+    let other = Some(
+        Making {
+            process,
+            folder,
+            placement,
+            memory,
+            host: host.clone(),
+        }
+        .runtimes(&mut config)?,
+    );
+    #[cfg(not(feature = "wasm"))]
+    let other = None;
+    let runtime = match other {
+        Some(other) if functions.is_empty() => other,
+        other => {
+            // The folder is WebAssembly's, so that runtime removes the files of a pod that a
+            // restart has made unknown.
+            let pods_dir = folder.map(|folder| folder.join("wasm").join("pods"));
+            let measures_cpu = options.clock == ClusterClock::System;
+            start_functions(
+                FunctionOptions {
+                    functions,
+                    pods_dir,
+                    measures_cpu,
+                    other,
+                },
+                &host,
+                &mut config,
+            )?
+        }
+    };
+    let (keeper, checkpoint) = match directory {
+        Some(directory) => {
+            let (keeper, checkpoint) = Keeper::open(directory, &config.name);
+            (Some(keeper), checkpoint)
+        }
+        None => (None, None),
+    };
+    config.checkpoints = keeper.is_some();
+    let agent = NodeAgent::new(config, checkpoint, api.fork_rng());
+    Ok(Joining {
+        agent,
+        runtime,
+        keeper,
+    })
+}
+
+/// Lists the runtimes inside this process in the node's configuration.
+fn name_runtimes(config: &mut NodeConfig, has_functions: bool) -> Result<(), Error> {
+    #[cfg(feature = "wasm")]
+    let version = format!("wasmtime://{WASMTIME_VERSION}");
+    #[cfg(not(feature = "wasm"))]
+    let version = concat!("function://", env!("CARGO_PKG_VERSION")).to_owned();
+    config.container_runtime_version = version;
+    config.runtimes.retain(|_, _| cfg!(feature = "wasm"));
+    config
+        .runtimes
+        .extend(has_functions.then(|| (RuntimeKind::Function, RuntimeInfo::functions())));
+    if config.runtimes.is_empty() {
+        let message = "this build has no container runtime: enable the feature `wasm`, register a function, or use fake nodes";
+        return Err(Error::new(ErrorKind::Invalid, message));
+    }
+    Ok(())
+}
+
+/// Starts the runtime of the host's functions, which passes all other pods on.
+fn start_functions(
+    options: FunctionOptions,
+    host: &Arc<Host>,
+    config: &mut NodeConfig,
+) -> Result<Arc<dyn Runtime>, Error> {
+    let is_temporary = options.pods_dir.is_none();
+    let runtime = FunctionRuntime::new(options, Arc::clone(host) as Arc<dyn RuntimeHost>).map_err(
+        |source| {
+            Error::new(
+                ErrorKind::Runtime,
+                "cannot make a folder for the pods of functions",
+            )
+            .because(source)
+        },
+    )?;
+    // The temporary folder has the pods' Secrets.
+    config
+        .protected_paths
+        .extend(is_temporary.then(|| runtime.pods_dir().to_owned()));
+    let _ = host.functions.set(Arc::downgrade(&runtime));
+    Ok(runtime)
+}
+
+/// Names the paths that no pod may mount. All members of the process share the data directory, and
+/// `folder` is this member's part.
+fn protect(process: &Process, folder: Option<&Path>, config: &mut NodeConfig) -> Result<(), Error> {
+    let absolute = |path: &Path| {
+        let failed = |source| {
+            Error::new(
+                ErrorKind::Invalid,
+                format!("cannot find {}", path.display()),
+            )
+            .because(source)
+        };
+        std::path::absolute(path).map_err(failed)
+    };
+    let of_data = process
+        .directory
+        .iter()
+        .flat_map(|directory| [directory.path(), directory.sealer().path()]);
+    let named = process
+        .settings
+        .key_dir
+        .iter()
+        .chain(&process.settings.protected_paths)
+        .map(AsRef::as_ref);
+    config.protected_paths = of_data
+        .chain(named)
+        .map(absolute)
+        .collect::<Result<_, _>>()?;
+    // A pod that could write into the cache would run its own machine code.
+    #[cfg(feature = "wasm")]
+    config.protected_paths.extend(
+        process
+            .settings
+            .code_cache
+            .folder()
+            .as_deref()
+            .map(absolute)
+            .transpose()?,
+    );
+    config.volumes_dir = folder
+        .map(|folder| absolute(&folder.join(coracle_node_driver::claims::VOLUMES)))
+        .transpose()?;
+    Ok(())
+}
+
+/// The inputs for creating a node's runtimes.
+#[cfg(feature = "wasm")]
+pub(super) struct Making<'a> {
+    pub(super) process: &'a Process,
+    /// The member's data directory.
+    pub(super) folder: Option<&'a Path>,
+    pub(super) placement: Placement,
+    memory: Arc<NodeMemory>,
+    pub(super) host: Arc<dyn RuntimeHost>,
+}
+
+#[cfg(feature = "wasm")]
+impl Making<'_> {
+    /// Starts the runtimes and describes them in the node's configuration.
+    fn runtimes(self, config: &mut NodeConfig) -> Result<Arc<dyn Runtime>, Error> {
+        #[cfg(feature = "docker")]
+        if let Some(socket) = super::docker::socket(&self.process.settings) {
+            return super::docker::beside_wasm(&self, config, socket);
+        }
+        let wasm = self.wasm(config, Arc::clone(&self.host))?;
+        Ok(wasm)
+    }
+
+    /// Starts the runtime for WebAssembly.
+    pub(super) fn wasm(
+        &self,
+        config: &mut NodeConfig,
+        host: Arc<dyn RuntimeHost>,
+    ) -> Result<Arc<WasmRuntime>, Error> {
+        let options = &self.process.settings;
+        let pods = config.capacity.pods;
+        let builtin = options.images.clone();
+        let registries = options.registries.0.clone();
+        let placement = self.placement.clone();
+        let memory = Arc::clone(&self.memory);
+        let granted = |one: &Interface| {
+            if options.are_interfaces_unrestricted {
+                one.clone().unrestricted()
+            } else {
+                one.clone()
+            }
+        };
+        let offered = (
+            registries,
+            options.interfaces.iter().map(granted).collect(),
+            options.formats.clone(),
+        );
+        let folders = (self.folder, options.code_cache.folder());
+        let wasm = images::start_wasm(
+            folders,
+            (pods, options.guest_stack),
+            placement,
+            memory,
+            builtin,
+            offered,
+            host,
+        )?;
+        let labels = options
+            .interfaces
+            .iter()
+            .flat_map(Interface::names)
+            .filter_map(|name| interfaces::label(name));
+        config
+            .labels
+            .extend(labels.map(|label| (label, "true".to_owned())));
+        if let Some(handlers) = config
+            .runtimes
+            .get_mut(&RuntimeKind::Wasm)
+            .and_then(|wasm| wasm.handlers.as_mut())
+        {
+            handlers.extend(
+                options
+                    .formats
+                    .iter()
+                    .map(|format| format.handler().to_owned()),
+            );
+        }
+        let imports = wasm
+            .builtin_imports()
+            .as_ref()
+            .and_then(interfaces::annotation);
+        config
+            .annotations
+            .extend(imports.map(|imports| (interfaces::IMAGE_IMPORTS.to_owned(), imports)));
+        self.process
+            .images
+            .set(&config.name, Arc::clone(&wasm), &options.images);
+        if self.folder.is_none() {
+            // The temporary folder has the pods' Secrets.
+            config.protected_paths.push(wasm.state_dir().to_owned());
+        }
+        Ok(wasm)
+    }
+}

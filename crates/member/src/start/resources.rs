@@ -1,0 +1,227 @@
+//! Shares the machine between the member and its pods, and measures it for the node agent, which
+//! decides about pressure.
+//!
+//! Only a node on the system's clock comes here. Fake nodes and virtual time never see the machine.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use coracle_node::{NodeConfig, Signal, Supplies, Supply};
+use coracle_node_driver::images::Images;
+use coracle_node_driver::node::News;
+use coracle_os::{Amount, disk, machine};
+use coracle_replica::{Error, ErrorKind};
+#[cfg(feature = "wasm")]
+use coracle_runtime_wasm::NodeMemory;
+use tokio::sync::mpsc;
+
+use crate::config::ClusterConfig;
+
+/// By default a member reserves a quarter of the memory for itself and the system, and at most this
+/// much.
+const RESERVED_BYTES_MAX: u64 = 2 << 30;
+/// The shortest and the longest time between measurements.
+const INTERVAL_MIN: Duration = Duration::from_millis(50);
+const INTERVAL_MAX: Duration = Duration::from_secs(2);
+/// The bytes a millisecond that other processes are assumed to take at most. The next measurement
+/// comes before they can take the rest.
+const FILL_RATE: u64 = 4 << 20;
+
+/// Sets the node's thresholds and the resources that are not allocatable. Returns the most memory
+/// of all guests in bytes.
+///
+/// # Errors
+///
+/// When the options leave the pods no memory.
+pub(super) fn reserve(options: &ClusterConfig, config: &mut NodeConfig) -> Result<u64, Error> {
+    config.eviction = options.eviction.clone();
+    let capacity = config.capacity.memory;
+    let threshold = config.eviction.of(Signal::Memory, capacity);
+    // An embedder that states a capacity gives all of it to the pods.
+    let by_default = || {
+        options
+            .capacity
+            .is_none()
+            .then_some(RESERVED_BYTES_MAX.min(capacity / 4))
+    };
+    if let Some(own) = options.reserved_memory.or_else(by_default) {
+        let reserved = own.saturating_add(threshold);
+        if reserved >= capacity {
+            let [own, threshold, capacity] = [own, threshold, capacity].map(|bytes| bytes >> 20);
+            let message = format!(
+                "the reserved memory ({own} MiB) and the eviction threshold ({threshold} MiB) leave pods nothing \
+                 of the node's {capacity} MiB: lower one of them"
+            );
+            return Err(Error::new(ErrorKind::Invalid, message));
+        }
+        config.reserved.insert("memory", reserved);
+    }
+    if let Some(disk) = config.extended.get("ephemeral-storage") {
+        config.reserved.insert(
+            "ephemeral-storage",
+            config.eviction.of(Signal::NodeDisk, *disk),
+        );
+    }
+    // Between these two marks the agent evicts, before the runtime has to kill.
+    Ok(config.allocatable("memory").saturating_add(threshold))
+}
+
+/// Measures the machine of one node.
+#[derive(Debug)]
+pub(super) struct Meter {
+    #[cfg_attr(
+        not(feature = "docker"),
+        expect(dead_code, reason = "it names the folder of Docker Engine")
+    )]
+    pub(super) images: Arc<Images>,
+    pub(super) shutdown: tokio_util::sync::CancellationToken,
+    pub(super) node: String,
+    /// A folder on the file system of the node's state.
+    pub(super) folder: PathBuf,
+    #[cfg(feature = "wasm")]
+    pub(super) guests: Arc<NodeMemory>,
+}
+
+impl Meter {
+    /// Sends measurements to the node until the member stops.
+    pub(super) async fn run(self, news: mpsc::UnboundedSender<News>) {
+        let measure = async {
+            let mut resolver = None;
+            loop {
+                // A laptop gets other name servers and domains in each network.
+                let newest = super::machine::machine_resolver();
+                if resolver.replace(newest.clone()).as_ref() != Some(&newest) {
+                    let _ = news.send(News::agent(
+                        self.node.as_str(),
+                        coracle_node::Input::Resolver(newest),
+                    ));
+                }
+                let (supplies, interval) = self.measure();
+                let _ = news.send(News::agent(
+                    self.node.as_str(),
+                    coracle_node::Input::Measured(supplies),
+                ));
+                tokio::time::sleep(interval).await;
+            }
+        };
+        self.shutdown.run_until_cancelled(measure).await;
+    }
+
+    /// The supplies, and the time until the next measurement.
+    fn measure(&self) -> (Supplies, Duration) {
+        let mut supplies = Supplies::new();
+        let mut interval = INTERVAL_MAX;
+        if let Some((
+            Amount {
+                capacity,
+                available,
+            },
+            resident,
+        )) = machine::memory().zip(machine::resident())
+        {
+            #[cfg(feature = "wasm")]
+            let for_pods = {
+                self.guests.follow_machine(capacity, available, resident);
+                available.min(self.guests.available())
+            };
+            #[cfg(not(feature = "wasm"))]
+            let (for_pods, _) = (available, resident);
+            supplies.insert(
+                Signal::Memory,
+                Supply {
+                    capacity,
+                    available: for_pods,
+                },
+            );
+            interval =
+                Duration::from_millis(available / FILL_RATE).clamp(INTERVAL_MIN, INTERVAL_MAX);
+        }
+        let (bytes, inodes) = file_system(&self.folder).unzip();
+        #[cfg(feature = "docker")]
+        let of_engine = self
+            .images
+            .docker_root()
+            .and_then(|root| file_system(&root))
+            .map(|(bytes, _)| bytes);
+        #[cfg(not(feature = "docker"))]
+        let of_engine = None;
+        let others = [
+            (Signal::NodeDisk, bytes),
+            (Signal::ImageDisk, of_engine),
+            (Signal::Inodes, inodes),
+            (Signal::Pids, machine::process_ids()),
+        ];
+        // A file system without a fixed number of inodes reports none.
+        let known = others
+            .into_iter()
+            .filter_map(|(signal, supply)| Some((signal, supply?)));
+        let known = known.map(
+            |(
+                signal,
+                Amount {
+                    capacity,
+                    available,
+                },
+            )| {
+                (
+                    signal,
+                    Supply {
+                        capacity,
+                        available,
+                    },
+                )
+            },
+        );
+        supplies.extend(known.filter(|(_, supply)| supply.capacity > 0));
+        (supplies, interval)
+    }
+}
+
+/// The bytes and the inodes of a folder's file system.
+fn file_system(folder: &Path) -> Option<(Amount, Amount)> {
+    disk::space(folder)
+        .ok()
+        .map(|space| (space.bytes, space.inodes))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The allocatable memory and the guests' limit on a machine of this size, all in MiB.
+    fn shares(options: &ClusterConfig, mebibytes: u64) -> Result<(u64, u64), String> {
+        let mut config = NodeConfig::new("n");
+        config.capacity.memory = mebibytes << 20;
+        let guests = reserve(options, &mut config).map_err(|error| error.to_string())?;
+        Ok((config.allocatable("memory") >> 20, guests >> 20))
+    }
+
+    #[test]
+    fn the_member_keeps_a_quarter_of_a_small_machine_unless_it_is_told_otherwise() {
+        let usual = ClusterConfig::default;
+        let reserving = |bytes| ClusterConfig {
+            reserved_memory: Some(bytes),
+            ..usual()
+        };
+        let with_capacity = ClusterConfig {
+            capacity: Some(coracle_node::Capacity {
+                cpu_millis: 1_000,
+                memory: 1 << 30,
+                pods: 10,
+            }),
+            ..usual()
+        };
+        assert_eq!(
+            [shares(&usual(), 1_024), shares(&usual(), 65_536)],
+            [Ok((668, 768)), Ok((63_388, 63_488))]
+        );
+        assert_eq!(shares(&reserving(512 << 20), 1_024), Ok((412, 512)));
+        assert_eq!(shares(&with_capacity, 1_024), Ok((1_024, 1_124)));
+        assert!(
+            shares(&reserving(1 << 30), 1_024)
+                .unwrap_err()
+                .contains("leave pods nothing")
+        );
+    }
+}

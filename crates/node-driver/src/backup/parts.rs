@@ -1,0 +1,183 @@
+//! The images and volumes of a backup. Each takes three sections: its [`Part`], its bytes, and the
+//! reason why those are incomplete.
+
+use std::io::{
+    Read, {self},
+};
+
+use bytes::Bytes;
+use coracle_api::resources::PERSISTENT_VOLUMES;
+use coracle_api::storage::{FOLDER, attribute};
+use coracle_base::wire;
+use coracle_disk::{BackupPieces, BackupSections};
+use coracle_peers::transfer::{self, CHUNKS_MAX, Chunks};
+use coracle_store::View;
+use futures_util::StreamExt as _;
+use serde::{Deserialize, Serialize};
+use tokio::sync::mpsc;
+
+use crate::image_copies::Copies;
+use crate::volumes::Volumes;
+
+/// The largest description of a part, and the longest reason.
+const TEXT_BYTES_MAX: u64 = 64 << 10;
+
+/// What the bytes of a part are. The order of the fields and variants is part of the format.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Part {
+    /// The imported file of a WebAssembly image, or the archive of a container image.
+    Image {
+        name: String,
+        checksum: String,
+        is_container: bool,
+    },
+    /// The archive of a volume. `claim` is `NAMESPACE/NAME`, or empty.
+    Volume { name: String, claim: String },
+}
+
+impl std::fmt::Display for Part {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Image { name, .. } => write!(f, "image {name}"),
+            Self::Volume { name, claim } if claim.is_empty() => write!(f, "volume {name}"),
+            Self::Volume { claim, .. } => write!(f, "claim {claim}"),
+        }
+    }
+}
+
+/// A whole backup: the state, and the images and volumes of a view. A part that no node sends is
+/// recorded as missing.
+pub fn stream(pieces: BackupPieces, files: Option<(Copies, Volumes, View)>) -> Chunks {
+    let (out, chunks) = mpsc::channel(CHUNKS_MAX);
+    let task = tokio::spawn(async move {
+        let mut writer = Writer { pieces, out };
+        writer.flush().await?;
+        if let Some((copies, volumes, view)) = files {
+            let shutdown = copies.link.replica.shutdown.clone();
+            let added = shutdown
+                .run_until_cancelled(writer.add_all(&copies, &volumes, view))
+                .await;
+            added.unwrap_or_else(|| Err(io::Error::other("the member stops")))?;
+        }
+        for piece in writer.pieces.finish() {
+            writer.out.send(piece).await.map_err(io::Error::other)?;
+        }
+        Ok(())
+    });
+    transfer::sent_by(task, chunks)
+}
+
+struct Writer {
+    pieces: BackupPieces,
+    out: mpsc::Sender<Bytes>,
+}
+
+impl Writer {
+    async fn add_all(&mut self, copies: &Copies, volumes: &Volumes, view: View) -> io::Result<()> {
+        let local: Vec<_> = view
+            .list(&PERSISTENT_VOLUMES, None)
+            .filter(|it| !it.attribute(attribute::NODE).is_empty())
+            .cloned()
+            .collect();
+        drop(view);
+        for volume in local {
+            // The volume of a fake node has no folder, and a new one has none yet.
+            if volume.value(None)["metadata"]["annotations"][FOLDER].is_string() {
+                let name = volume.key().name.to_string();
+                let node = volume.attribute(attribute::NODE);
+                let files = volumes
+                    .files(node, &name)
+                    .await
+                    .map_err(|why| format!("node {node:?}: {why}"));
+                self.add(
+                    &Part::Volume {
+                        name,
+                        claim: volume.attribute(attribute::CLAIM).to_owned(),
+                    },
+                    files,
+                )
+                .await?;
+            }
+        }
+        for (canonical, version, mut holders) in copies.for_backup().await {
+            holders.sort_by_key(|node| copies.link.remote.has(node));
+            let mut contents = Err("no node has it".to_owned());
+            for node in holders {
+                let sent = copies.contents(&node, &canonical, &version.checksum).await;
+                contents = sent.map_err(|why| format!("node {node:?}: {why}"));
+                if contents.is_ok() {
+                    break;
+                }
+            }
+            let is_container = version.architecture.is_some();
+            self.add(
+                &Part::Image {
+                    name: version.name,
+                    checksum: version.checksum,
+                    is_container,
+                },
+                contents,
+            )
+            .await?;
+        }
+        Ok(())
+    }
+
+    async fn add(&mut self, part: &Part, contents: Result<Chunks, String>) -> io::Result<()> {
+        self.end_with(&wire::encode(part)).await?;
+        let mut chunks = contents
+            .unwrap_or_else(|why| futures_util::stream::iter([Err(io::Error::other(why))]).boxed());
+        let failure = loop {
+            match chunks.next().await {
+                Some(Ok(chunk)) => self.pieces.add(&chunk),
+                Some(Err(error)) => break error.to_string(),
+                None => break String::new(),
+            }
+            self.flush().await?;
+        };
+        if !failure.is_empty() {
+            tracing::warn!(%part, why = failure, "a backup lacks a part");
+        }
+        self.end_with(&[]).await?;
+        self.end_with(failure.as_bytes()).await
+    }
+
+    async fn end_with(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.pieces.add(bytes);
+        self.pieces.end_section();
+        self.flush().await
+    }
+
+    async fn flush(&mut self) -> io::Result<()> {
+        for piece in self.pieces.by_ref() {
+            self.out.send(piece).await.map_err(io::Error::other)?;
+        }
+        Ok(())
+    }
+}
+
+/// The next part of a backup, whose bytes the reader then gives. [`outcome`] must follow.
+pub(super) fn next(sections: &mut BackupSections) -> io::Result<Option<Part>> {
+    let Some(text) = short_section(sections)? else {
+        return Ok(None);
+    };
+    let part = wire::decode(&text).map_err(io::Error::other)?;
+    sections.next_section().map(|_| Some(part))
+}
+
+/// Skips the rest of a part's bytes, and says whether they were complete.
+pub(super) fn outcome(sections: &mut BackupSections) -> io::Result<Result<(), String>> {
+    let why = short_section(sections)?.ok_or(io::ErrorKind::UnexpectedEof)?;
+    Ok(if why.is_empty() {
+        Ok(())
+    } else {
+        Err(String::from_utf8_lossy(&why).into_owned())
+    })
+}
+
+fn short_section(sections: &mut BackupSections) -> io::Result<Option<Vec<u8>>> {
+    let mut text = Vec::new();
+    let exists = sections.next_section()?;
+    sections.take(TEXT_BYTES_MAX).read_to_end(&mut text)?;
+    Ok(exists.then_some(text))
+}

@@ -1,0 +1,183 @@
+//! The local volumes in a data directory, read without the log and its keys. Commands that would
+//! destroy them name them first.
+//!
+//! A file beside each folder names its claim. So the list also has folders that the cluster has
+//! forgotten.
+
+use std::path::{Path, PathBuf};
+use std::{fmt, fs, io};
+
+use coracle_replica::Error;
+
+/// The folder of a data directory that holds the volumes.
+pub const VOLUMES: &str = "volumes";
+
+/// The files of a claim on this machine. Its text is `NAMESPACE/NAME (FOLDER)`.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub struct LocalVolume {
+    /// `NAMESPACE/NAME` of its last claim; `None` if that is not recorded.
+    pub claim: Option<String>,
+    /// The folder with its files.
+    pub folder: PathBuf,
+}
+
+impl fmt::Display for LocalVolume {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "{} ({})",
+            self.claim.as_deref().unwrap_or("an unknown claim"),
+            self.folder.display()
+        )
+    }
+}
+
+/// The volumes that deleting a data directory would destroy, in the order of their claims. The
+/// cluster may run.
+///
+/// # Errors
+///
+/// When a folder cannot be read.
+pub fn local_volumes(directory: &Path) -> Result<Vec<LocalVolume>, Error> {
+    let mut found = Vec::new();
+    for folder in folders(directory)? {
+        let name = folder.file_name().unwrap_or_default().to_string_lossy();
+        if name == VOLUMES {
+            found.extend(folders(&folder)?.into_iter().map(|folder| LocalVolume {
+                claim: claim_of(&folder),
+                folder,
+            }));
+        } else if name.starts_with("member-") || name.starts_with("before-recovery-") {
+            found.extend(local_volumes(&folder)?);
+        }
+    }
+    found.sort();
+    Ok(found)
+}
+
+/// The folders in a folder, without links.
+fn folders(path: &Path) -> Result<Vec<PathBuf>, Error> {
+    let folder = |entry: io::Result<fs::DirEntry>| {
+        let entry = entry?;
+        Ok(entry.file_type()?.is_dir().then(|| entry.path()))
+    };
+    let listed = fs::read_dir(path).and_then(|entries| {
+        entries
+            .map(folder)
+            .filter_map(io::Result::transpose)
+            .collect()
+    });
+    listed.map_err(|source| Error::file("read", path, source))
+}
+
+/// The file that names the claim of a volume's folder.
+pub(crate) fn claim_file(folder: &Path) -> PathBuf {
+    folder.with_added_extension("claim")
+}
+
+fn claim_of(folder: &Path) -> Option<String> {
+    fs::read_to_string(claim_file(folder)).ok()
+}
+
+/// Records the claim of a folder. A failure only makes a later list less exact.
+pub(crate) fn record(folder: &Path, claim: &str) {
+    if !claim.is_empty()
+        && claim_of(folder).as_deref() != Some(claim)
+        && let Err(error) = coracle_disk::write_file(&claim_file(folder), claim.as_bytes())
+    {
+        tracing::warn!(%error, claim, "the name of a claim is not kept beside its folder");
+    }
+}
+
+/// The message for a member that the cluster has removed.
+pub fn advice_for_removed(directory: Option<&Path>) -> String {
+    const REMOVED: &str = "this member was removed from the cluster";
+    let Some(directory) = directory else {
+        return REMOVED.into();
+    };
+    let keep = "rename its data directory, join under the same name, and move the contents of its old `volumes` into the new one";
+    format!(
+        "{REMOVED}; to join anew and keep its claims, {keep}; or {}",
+        advice_to_delete(directory)
+    )
+}
+
+/// The command that deletes a member's data, and the volumes that it would destroy.
+pub fn advice_to_delete(directory: &Path) -> String {
+    let directory = std::path::absolute(directory).unwrap_or_else(|_| directory.to_owned());
+    let volumes = match local_volumes(&directory) {
+        Ok(volumes) if volumes.is_empty() => String::new(),
+        Ok(volumes) => {
+            let volumes: Vec<String> = volumes.iter().map(ToString::to_string).collect();
+            format!(
+                "; that destroys the only copy of these claims, so save their files first: {}",
+                volumes.join(", ")
+            )
+        }
+        Err(error) => {
+            format!("; that also destroys its volumes, which are not listed here: {error}")
+        }
+    };
+    format!(
+        "delete its data: `coracle down --delete-data --data-dir {}`{volumes}",
+        shell_word(&directory)
+    )
+}
+
+/// A path as one word of a command that a user may paste. The default data directory of macOS has a
+/// space.
+pub fn shell_word(path: &Path) -> String {
+    let text = path.to_string_lossy();
+    if cfg!(windows) {
+        format!("\"{text}\"")
+    } else {
+        shlex::try_quote(&text).unwrap_or_default().into_owned()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_volumes_of_all_members_are_listed_also_without_the_name_of_their_claim() {
+        let data = tempfile::tempdir().unwrap();
+        let folders = [
+            "before-recovery-7/member-1/volumes/a",
+            "member-2/volumes/b",
+            "volumes/c",
+            "wasm/volumes/d",
+        ];
+        for (folder, claim) in folders
+            .into_iter()
+            .zip(["", "shop/db", "shop/queue", "no/volume"])
+        {
+            fs::create_dir_all(data.path().join(folder).join("volumes/inner")).unwrap();
+            record(&data.path().join(folder), claim);
+        }
+        let found = local_volumes(data.path()).unwrap();
+        let found: Vec<_> = found
+            .iter()
+            .map(|it| it.to_string().replace(data.path().to_str().unwrap(), ""))
+            .collect();
+        let unknown = "an unknown claim (/before-recovery-7/member-1/volumes/a)";
+        assert_eq!(
+            found,
+            [
+                unknown,
+                "shop/db (/member-2/volumes/b)",
+                "shop/queue (/volumes/c)"
+            ]
+        );
+    }
+
+    #[cfg(unix)]
+    #[test]
+    fn the_advice_quotes_a_path_with_a_space() {
+        assert!(
+            advice_to_delete(Path::new("/no such folder"))
+                .contains("--data-dir '/no such folder'`")
+        );
+    }
+}

@@ -1,0 +1,163 @@
+//! The messages of a dynamic call between two members. A pod of the caller's own process gets the
+//! same bytes, with the same bounds.
+
+use bytes::Bytes;
+use coracle_api::Uid;
+use coracle_base::wire;
+use coracle_network::Unanswered;
+use coracle_network::dialer::{CalleePod, WhileEnding, is_ending};
+use coracle_runtime_wasm::{
+    Attempt, CallError, CallErrorKind, Invocation, LibraryContainer, Signature, Value,
+};
+use serde::{Deserialize, Serialize};
+
+use super::Reach;
+
+/// The version of the messages.
+const VERSION: u8 = 1;
+/// The most bytes of a request, and of a result. wasmtime's values take up to 40 times as much
+/// while the call runs.
+pub const CALL_BYTES_MAX: usize = 1028 << 10;
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Request {
+    node: String,
+    pod: Uid,
+    while_ending: WhileEnding,
+    container: Option<String>,
+    question: Question,
+}
+
+/// What a caller wants of a container.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Question {
+    Signature,
+    Call(Invocation),
+}
+
+/// The answer of the container's member.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Reply {
+    Signature(Signature),
+    Ended(Result<Option<Value>, CallError>),
+    /// The container has not begun the call.
+    Refused(String),
+}
+
+impl From<Attempt<Option<Value>>> for Reply {
+    fn from(attempt: Attempt<Option<Value>>) -> Self {
+        match attempt {
+            Attempt::Ended(ended) => Self::Ended(ended),
+            Attempt::Refused((), why) => Self::Refused(why),
+        }
+    }
+}
+
+/// The container of a pod of this process.
+pub(super) fn library<T>(
+    reach: &Reach,
+    pod: &CalleePod,
+    container: Option<&str>,
+) -> Result<LibraryContainer, Attempt<T>> {
+    let refused = |why: String| Attempt::Refused((), why);
+    let runtime = reach
+        .images
+        .of_node(&pod.node)
+        .ok_or_else(|| refused(format!("node {:?} runs no programs now", pod.node)))?;
+    if pod.while_ending == WhileEnding::Refuse && is_ending(&reach.plane.views.borrow(), &pod.pod) {
+        return Err(refused("the pod is ending".into()));
+    }
+    runtime.library(&pod.pod, container)
+}
+
+/// Asks a container on any member, once.
+pub(super) async fn ask(
+    reach: &Reach,
+    pod: &CalleePod,
+    container: Option<&str>,
+    question: Question,
+) -> Reply {
+    let CalleePod {
+        node,
+        pod: uid,
+        while_ending,
+    } = pod.clone();
+    let request = Request {
+        node,
+        pod: uid,
+        while_ending,
+        container: container.map(str::to_owned),
+        question,
+    };
+    let request = Bytes::from(wire::encode(&(VERSION, request)));
+    if request.len() > CALL_BYTES_MAX {
+        let message = format!(
+            "the arguments have {} bytes, and may have 1 MiB",
+            request.len()
+        );
+        return Reply::Ended(Err(CallError::new(CallErrorKind::Invalid, message)));
+    }
+    let reply = match reach.plane.pods.call(&pod.node, request.clone()) {
+        Some(sent) => sent.await,
+        None => Ok(answer(reach, &request).await),
+    };
+    match reply {
+        Ok(reply) => wire::decode(&reply)
+            .unwrap_or_else(|damage| Reply::Ended(Err(CallError::unknown(damage)))),
+        Err(Unanswered::NotSent(why)) => {
+            Reply::Refused(format!("node {:?} is not reachable: {why}", pod.node))
+        }
+        Err(Unanswered::Lost(why)) => Reply::Ended(Err(CallError::unknown(format!(
+            "node {:?}: {why}",
+            pod.node
+        )))),
+    }
+}
+
+/// Answers an encoded request for a pod of this process.
+pub async fn answer(reach: &Reach, bytes: &[u8]) -> Bytes {
+    let reply = match wire::strip_version(VERSION, bytes).and_then(wire::decode) {
+        Err(damage) => Reply::Refused(format!("the pod's member cannot read the call: {damage}")),
+        Ok(Request {
+            node,
+            pod,
+            while_ending,
+            container,
+            question,
+        }) => {
+            match (
+                library(
+                    reach,
+                    &CalleePod {
+                        node,
+                        pod,
+                        while_ending,
+                    },
+                    container.as_deref(),
+                ),
+                question,
+            ) {
+                (Err(attempt), _) => attempt.into(),
+                (Ok(library), Question::Signature) => library
+                    .signature()
+                    .map_or_else(|error| Reply::Ended(Err(error)), Reply::Signature),
+                (Ok(library), Question::Call(invocation)) => {
+                    library.invoke(invocation, bytes.len()).await.into()
+                }
+            }
+        }
+    };
+    let encoded = wire::encode(&reply);
+    if encoded.len() <= CALL_BYTES_MAX {
+        return encoded.into();
+    }
+    let message = format!(
+        "the function returned, but its result has {} bytes and may have 1 MiB",
+        encoded.len()
+    );
+    wire::encode(&Reply::Ended(Err(CallError::new(
+        CallErrorKind::ResultTooLarge,
+        message,
+    ))))
+    .into()
+}

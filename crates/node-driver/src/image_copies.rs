@@ -1,0 +1,682 @@
+//! Imported images between members: the disk and network work for the pure [`ImageCopies`] and
+//! [`compare_image`].
+//!
+//! The replicated list says which nodes have an image. A node fetches the contents from one of
+//! them, and verifies them by their digest. It replaces a damaged copy of its own in the same way.
+
+pub(crate) mod store;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError, RwLock, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use coracle_api::cluster::images::{ClusterImage, IMAGES, ImageVersion};
+use coracle_engine::Published as _;
+use coracle_engine::member_controller::{
+    Context, ImageCall, ImageCopies, ImageStep, LocalImage, Occasion, compare_image, ready_nodes,
+    trusted_nodes, workers, write_image,
+};
+use coracle_engine::worker::Call;
+use coracle_peers::transfer::{self, Chunks, IMAGE_CONTENTS, IMAGE_OFFER, Link};
+use coracle_replica::reconciler::Reconciler;
+use coracle_runtime::canonical_image_name;
+use coracle_store::View;
+use futures_util::future::join_all;
+use futures_util::{StreamExt as _, stream};
+use http::Method;
+use tokio::sync::{Notify, OwnedMutexGuard, Semaphore};
+use tokio::time::timeout;
+
+use self::store::Store;
+
+/// How many images a node fetches from other members at one time. A WebAssembly image is whole in
+/// memory meanwhile.
+const FETCHES_MAX: usize = 2;
+/// How long a pull waits for the other Engines' images, and again for the list.
+const OFFER_WAIT: Duration = Duration::from_secs(3);
+/// How long an import waits for the second copy.
+const COPY_WAIT: Duration = Duration::from_secs(10);
+/// The comparisons for one image while other nodes write its entry.
+const ROUNDS_MAX: u32 = 32;
+
+/// The file in a data directory where `snapshot restore` leaves a container image for the node's
+/// Engine.
+pub(crate) fn restored_file(directory: &Path, checksum: &str) -> PathBuf {
+    directory.join("restored-images").join(format!(
+        "{}.tar",
+        coracle_api::codec::percent::encode(checksum.replace(':', "-"), "-")
+    ))
+}
+
+/// The image stores of this process's nodes.
+#[derive(Debug, Default)]
+pub struct ImageNodes {
+    nodes: RwLock<BTreeMap<String, Arc<Node>>>,
+    /// A lock for each name in use. The nodes of a process share imports and an Engine, so they
+    /// share the locks too.
+    names: Mutex<BTreeMap<String, Weak<tokio::sync::Mutex<()>>>>,
+}
+
+struct Node {
+    stores: Vec<Arc<dyn Store>>,
+    directory: Option<PathBuf>,
+    /// Tells the node's agent that the image of a canonical name has changed.
+    wake: Box<dyn Fn(String) + Send + Sync>,
+    /// The canonical names of new imports, which the list may lack. Only these are compared with
+    /// it, not all images of the node.
+    unlisted: Mutex<BTreeSet<String>>,
+    has_unlisted: Notify,
+    fetches: Semaphore,
+}
+
+impl fmt::Debug for Node {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Node")
+            .field("stores", &self.stores)
+            .finish_non_exhaustive()
+    }
+}
+
+impl ImageNodes {
+    /// Adds a node with its data directory. `wake` tells its agent of a changed image.
+    pub fn add(
+        &self,
+        node: &str,
+        stores: Vec<Arc<dyn Store>>,
+        directory: Option<&Path>,
+        wake: Box<dyn Fn(String) + Send + Sync>,
+    ) {
+        let directory = directory.map(Path::to_owned);
+        let fetches = Semaphore::new(FETCHES_MAX);
+        let added = Node {
+            stores,
+            directory,
+            wake,
+            unlisted: Mutex::default(),
+            has_unlisted: Notify::new(),
+            fetches,
+        };
+        self.nodes
+            .write()
+            .unwrap_or_else(PoisonError::into_inner)
+            .insert(node.to_owned(), Arc::new(added));
+    }
+
+    pub(crate) fn forget(&self, node: &str) {
+        self.nodes
+            .write()
+            .unwrap_or_else(PoisonError::into_inner)
+            .remove(node);
+    }
+
+    /// The stores have a new image. The waiting containers pull again, and the nodes list the image
+    /// if it is not listed yet.
+    pub fn imported(&self, name: &str) {
+        let Ok(name) = canonical_image_name(name) else {
+            return;
+        };
+        for node in self
+            .nodes
+            .read()
+            .unwrap_or_else(PoisonError::into_inner)
+            .values()
+        {
+            (node.wake)(name.clone());
+            node.unlisted
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .insert(name.clone());
+            node.has_unlisted.notify_one();
+        }
+    }
+
+    fn get(&self, node: &str) -> Result<Arc<Node>, String> {
+        let found = self
+            .nodes
+            .read()
+            .unwrap_or_else(PoisonError::into_inner)
+            .get(node)
+            .cloned();
+        found.ok_or_else(|| "it does not run".to_owned())
+    }
+
+    async fn lock(&self, name: &str) -> OwnedMutexGuard<()> {
+        let lock = {
+            let mut names = self.names.lock().unwrap_or_else(PoisonError::into_inner);
+            names.retain(|_, lock| lock.strong_count() > 0);
+            let lock = names.get(name).and_then(Weak::upgrade).unwrap_or_default();
+            names.insert(name.to_owned(), Arc::downgrade(&lock));
+            lock
+        };
+        lock.lock_owned().await
+    }
+}
+
+/// One member's access to the cluster's imported images. Each error is the reason of a failure.
+#[derive(Clone, Debug)]
+pub struct Copies {
+    pub link: Link,
+    pub nodes: Arc<ImageNodes>,
+}
+
+/// The entry of a canonical name, unless the image is removed.
+fn listed(view: &View, name: &str) -> Option<ClusterImage> {
+    ClusterImage::of(view.object(&ClusterImage::key(name))?).filter(|image| !image.is_removed)
+}
+
+impl Copies {
+    /// Runs the controller of this member's node until the member stops.
+    pub async fn run(self, reconciler: Reconciler) {
+        let node = self.nodes.get(&self.link.node).ok();
+        // The stores may have got images while the member was down.
+        let stored = stream::iter(node.clone())
+            .then(|node| async move { stream::iter(imported_of(&node).await) });
+        let unlisted = stream::unfold(node, |node| async move {
+            let node = node?;
+            node.has_unlisted.notified().await;
+            let names =
+                std::mem::take(&mut *node.unlisted.lock().unwrap_or_else(PoisonError::into_inner));
+            Some((stream::iter(names), Some(node)))
+        });
+        let keys = stored
+            .flatten()
+            .chain(unlisted.flatten())
+            .map(|name| ClusterImage::key(&name));
+        reconciler
+            .run(ImageCopies::new(self.link.node.clone()), keys, |call| {
+                self.call(call)
+            })
+            .await;
+    }
+
+    async fn call(&self, ImageCall { name, fetch, wake }: ImageCall) -> Result<(), String> {
+        if wake {
+            (self.nodes.get(&self.link.node)?.wake)(name.clone());
+        }
+        let _lock = self.nodes.lock(&name).await;
+        let local = self.reconcile(&name, Occasion::Watch).await?;
+        let Some(entry) = listed(&self.link.replica.view(), &name) else {
+            return Ok(());
+        };
+        if self.is_damaged(&name).await {
+            return self.fetch(&name, &entry, local.as_ref()).await;
+        }
+        if !fetch {
+            return Ok(());
+        }
+        // Only a pod's need takes a name away from an image that the cluster has never used.
+        let is_foreign = |local: &LocalImage| {
+            local.version.architecture.is_some() && !entry.copies.contains_key(&self.link.node)
+        };
+        if local.as_ref().is_some_and(|local| {
+            local.version.checksum == entry.version.checksum || is_foreign(local)
+        }) {
+            return Ok(());
+        }
+        self.fetch(&name, &entry, local.as_ref()).await
+    }
+
+    /// The cluster's imported images, with their canonical names.
+    pub fn list(&self) -> Vec<(String, ClusterImage)> {
+        let view = self.link.replica.view();
+        let names = view
+            .list(&IMAGES, None)
+            .map(|object| ClusterImage::name_in(object.key()));
+        names
+            .filter_map(|name| listed(&view, &name).map(|image| (name, image)))
+            .collect()
+    }
+
+    /// The canonical name, the contents and the nodes of each image that belongs in a backup,
+    /// listed or not.
+    pub(crate) async fn for_backup(&self) -> Vec<(String, ImageVersion, Vec<String>)> {
+        let held = |(name, image): (String, ClusterImage)| {
+            let holders = image.holders().map(str::to_owned).collect();
+            (name, image.version, holders)
+        };
+        let mut all: Vec<_> = self.list().into_iter().map(held).collect();
+        let Ok(node) = self.nodes.get(&self.link.node) else {
+            return all;
+        };
+        for name in imported_of(&node).await {
+            // Under virtual time no node lists its images.
+            if self
+                .link
+                .replica
+                .view()
+                .object(&ClusterImage::key(&name))
+                .is_none()
+                && let Ok(Some((_, local))) = self.find(&self.link.node, &name).await
+            {
+                all.push((name, local.version, vec![self.link.node.clone()]));
+            }
+        }
+        all
+    }
+
+    /// Whether [`Self::provide`] could do anything for this image.
+    pub(crate) fn may_matter(&self, image: &str) -> bool {
+        if self.link.replica.clock.is_virtual() {
+            return false;
+        }
+        let (view, Ok(name)) = (self.link.replica.view(), canonical_image_name(image)) else {
+            return false;
+        };
+        view.object(&ClusterImage::key(&name)).is_some()
+            || self
+                .nodes
+                .get(&self.link.node)
+                .is_ok_and(|node| node.stores.iter().any(|store| store.holds_containers()))
+            || view.count(&coracle_engine::MEMBERS, None) > 1
+    }
+
+    /// Gives this member's node the cluster's imported image of a name, if there is one. `fetching`
+    /// runs before a transfer.
+    pub async fn provide(&self, image: &str, fetching: &(dyn Fn() + Sync)) -> Result<(), String> {
+        let (own, Ok(name)) = (&self.link.node, canonical_image_name(image)) else {
+            return Ok(());
+        };
+        // The runtime reports an Engine that is absent.
+        let Ok(local) = self.find(own, &name).await else {
+            return Ok(());
+        };
+        let local = local.map(|(_, local)| local);
+        if local.is_some() && self.link.replica.quorum_loss().is_some() {
+            return Ok(());
+        }
+        let entry = listed(&self.link.replica.view(), &name);
+        let known = entry
+            .as_ref()
+            .map(|entry| &entry.version)
+            .or(local.as_ref().map(|local| &local.version));
+        if known.is_none_or(|version| version.architecture.is_some()) {
+            self.ask_for_offers(&name).await;
+        }
+        let _lock = self.nodes.lock(&name).await;
+        let local = match timeout(OFFER_WAIT, self.reconcile(&name, Occasion::Pull)).await {
+            Ok(Ok(reconciled)) => reconciled,
+            // The node's image may be a new build that is not listed yet.
+            _ if local.is_some() => return Ok(()),
+            _ => None,
+        };
+        let Some(entry) = listed(&self.link.replica.view(), &name) else {
+            return Ok(());
+        };
+        if local
+            .as_ref()
+            .is_none_or(|local| local.version.checksum != entry.version.checksum)
+        {
+            fetching();
+            return self.fetch(&name, &entry, local.as_ref()).await;
+        }
+        if self.is_damaged(&name).await
+            && let Err(why) = self.fetch(&name, &entry, local.as_ref()).await
+        {
+            // The runtime refuses the copy next, and tells the pod what is damaged.
+            tracing::warn!(image = name, why, "no other node replaces a damaged copy");
+        }
+        Ok(())
+    }
+
+    /// Whether this member's node has a damaged copy of an image.
+    async fn is_damaged(&self, name: &str) -> bool {
+        let Ok(node) = self.nodes.get(&self.link.node) else {
+            return false;
+        };
+        for store in &node.stores {
+            if let Err(why) = store.verify(name).await {
+                tracing::warn!(image = name, why, "the node needs a new copy of an image");
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Has the other machines list their Engines' images of this name, because no Engine reports a
+    /// build to its node.
+    async fn ask_for_offers(&self, name: &str) {
+        let mut nodes = trusted_nodes(&self.link.replica.view(), &self.link.node);
+        nodes.retain(|(node, runtimes)| runtimes.runs_containers() && self.link.remote.has(node));
+        let ask = |(node, _): &(String, _)| {
+            self.link.ask(
+                node,
+                (Method::POST, IMAGE_OFFER),
+                &[("name", name)],
+                Bytes::new(),
+            )
+        };
+        let asked: Vec<_> = nodes
+            .iter()
+            .map(ask)
+            .map(|asked| timeout(OFFER_WAIT, asked))
+            .collect();
+        if join_all(asked)
+            .await
+            .iter()
+            .any(|answer| matches!(answer, Ok(Ok(_))))
+        {
+            // After a failure the pull goes on with an older list, and a later change of the list
+            // wakes its pod.
+            let _ = timeout(OFFER_WAIT, self.link.catch_up()).await;
+        }
+    }
+
+    /// Lists this node's own image of a name, because a pod of another node needs it.
+    pub async fn offer(&self, name: &str) -> Result<(), String> {
+        let name = canonical_image_name(name)?;
+        let _lock = self.nodes.lock(&name).await;
+        self.reconcile(&name, Occasion::Pull).await.map(drop)
+    }
+
+    /// Runs an import into this process's stores, lists the image, and waits a while for its second
+    /// copy. The text says why the image would not survive the loss of this machine.
+    pub async fn import<T, E>(
+        &self,
+        name: &str,
+        import: impl Future<Output = Result<T, E>>,
+    ) -> Result<(T, Option<String>), E> {
+        let own = &self.link.node;
+        let name = canonical_image_name(name).unwrap_or_default();
+        let lock = self.nodes.lock(&name).await;
+        let imported = import.await?;
+        let is_virtual = self.link.replica.clock.is_virtual();
+        let reconciled = if is_virtual {
+            Ok(None)
+        } else {
+            self.reconcile(&name, Occasion::Import).await
+        };
+        drop(lock);
+        self.nodes.imported(&name);
+        if let Err(why) = reconciled {
+            return Ok((
+                imported,
+                Some(format!(
+                    "only node {own} has the image, and the others do not know it yet: {why}"
+                )),
+            ));
+        }
+        let lacks_copy = |view: &View| {
+            let workers = workers(view);
+            let is_trusted = |holder: &&str| workers.iter().all(|worker| worker != holder);
+            listed(view, &name)
+                .filter(|image| image.holders().filter(is_trusted).count() < ImageCopies::WANTED)
+        };
+        let can_copy = |view: &View, image: &ClusterImage| {
+            let mut others = trusted_nodes(view, own)
+                .into_iter()
+                .filter(|(node, _)| node != own);
+            others.any(|(node, runtimes)| {
+                runtimes.runs(&image.version) && !self.link.remote.is_away(&node)
+            })
+        };
+        let mut views = self.link.replica.views.clone();
+        let is_done = |view: &View| lacks_copy(view).is_none_or(|image| !can_copy(view, &image));
+        let is_late = timeout(COPY_WAIT, async { views.wait_for(is_done).await.is_ok() })
+            .await
+            .is_err();
+        let view = self.link.replica.view();
+        let warning = lacks_copy(&view)
+            .filter(|_| trusted_nodes(&view, own).len() > 1)
+            .map(|_| {
+                let why = if is_late {
+                    "`coracle image ls` shows when another has a copy"
+                } else {
+                    "no other node that answers can run it"
+                };
+                format!("only node {own} has the image so far: {why}")
+            });
+        Ok((imported, warning))
+    }
+
+    /// Marks an image as removed, so that each node removes its copy. `locally` runs before another
+    /// import can. It learns whether the image was listed.
+    pub async fn remove<T>(
+        &self,
+        name: &str,
+        locally: impl FnOnce(bool) -> T,
+    ) -> Result<T, String> {
+        let name = canonical_image_name(name).unwrap_or_default();
+        let _lock = self.nodes.lock(&name).await;
+        for _ in 0..ROUNDS_MAX {
+            self.link.catch_up().await?;
+            let view = self.link.replica.view();
+            let Some(entry) = listed(&view, &name) else {
+                return Ok(locally(false));
+            };
+            let removed = ClusterImage {
+                is_removed: true,
+                since: self.link.replica.now().wall,
+                ..entry
+            };
+            if self.write(&view, &name, Some(&removed)).await? {
+                return Ok(locally(true));
+            }
+        }
+        Err("other nodes keep changing the image's entry".into())
+    }
+
+    /// The contents of an image on a node, if they have this checksum.
+    pub async fn contents(&self, node: &str, name: &str, checksum: &str) -> Result<Chunks, String> {
+        // Docker Engine applies the names in an archive before the node can verify it.
+        let is_untrusted = |view: View| {
+            workers(&view).iter().any(|worker| worker == node)
+                && listed(&view, name).is_none_or(|image| image.version.architecture.is_some())
+        };
+        if is_untrusted(self.link.replica.view()) {
+            return Err("it is a worker, and only full members send container images".into());
+        }
+        if self.link.remote.has(node) {
+            let query = [("name", name), ("checksum", checksum)];
+            return self
+                .link
+                .ask(node, (Method::GET, IMAGE_CONTENTS), &query, Bytes::new())
+                .await;
+        }
+        let found = self
+            .find(node, name)
+            .await?
+            .filter(|(_, local)| local.version.checksum == checksum);
+        let (store, local) = found.ok_or("it no longer has the image")?;
+        store.export(name, &local.version).await
+    }
+
+    /// The image that a node of this process would run under a name, and its store.
+    async fn find(
+        &self,
+        node: &str,
+        name: &str,
+    ) -> Result<Option<(Arc<dyn Store>, LocalImage)>, String> {
+        let is_expected = || {
+            let entry = self
+                .link
+                .replica
+                .view()
+                .object(&ClusterImage::key(name))
+                .and_then(|it| ClusterImage::of(it));
+            entry.is_some_and(|entry| entry.version.architecture.is_some())
+        };
+        for store in &self.nodes.get(node)?.stores {
+            match store.find(name).await {
+                Ok(Some(local)) => return Ok(Some((Arc::clone(store), local))),
+                // An absent Engine must not keep WebAssembly images away.
+                Err(why) if !store.holds_containers() || is_expected() => return Err(why),
+                _ => {}
+            }
+        }
+        Ok(None)
+    }
+
+    /// Brings the list and this node's store in line, and returns the node's image. The caller
+    /// holds the name's lock.
+    async fn reconcile(
+        &self,
+        name: &str,
+        mut occasion: Occasion,
+    ) -> Result<Option<LocalImage>, String> {
+        let mut is_current = false;
+        for _ in 0..ROUNDS_MAX {
+            let (store, local) = self.find(&self.link.node, name).await?.unzip();
+            let view = self.link.replica.view();
+            let context = Context {
+                view: &view,
+                now: self.link.replica.now(),
+                leads: false,
+            };
+            match (
+                compare_image(context, (name, &self.link.node), local.as_ref(), occasion),
+                store,
+            ) {
+                (ImageStep::Nothing, _) => return Ok(local),
+                // A member that has just started sees an old list.
+                _ if !is_current => {}
+                (ImageStep::Remove, Some(store)) => store.remove(name).await?,
+                (ImageStep::Remove, None) => return Ok(None),
+                (ImageStep::Write(entry), _) => {
+                    if self.write(&view, name, entry.as_deref()).await? {
+                        occasion = Occasion::Watch;
+                    }
+                }
+            }
+            self.link.catch_up().await?;
+            is_current = true;
+        }
+        Err("other nodes keep changing the image's entry".into())
+    }
+
+    /// Writes an entry; false if it has changed since the view.
+    async fn write(
+        &self,
+        view: &View,
+        name: &str,
+        entry: Option<&ClusterImage>,
+    ) -> Result<bool, String> {
+        if self.link.replica.is_worker {
+            let copy = entry
+                .and_then(|entry| entry.copies.get(&self.link.node))
+                .cloned();
+            return self
+                .link
+                .replica
+                .call(Call::ImageCopy(name.to_owned(), copy))
+                .await
+                .map_err(|status| status.message);
+        }
+        let written = self
+            .link
+            .replica
+            .propose_to_a_leader(write_image(view, name, entry)?)
+            .await;
+        Ok(written.map_err(|status| status.message)?.is_ok())
+    }
+
+    /// Replaces the node's image `local` by the listed one. The caller holds the name's lock.
+    async fn fetch(
+        &self,
+        name: &str,
+        entry: &ClusterImage,
+        local: Option<&LocalImage>,
+    ) -> Result<(), String> {
+        let own = &self.link.node;
+        let version = &entry.version;
+        let node = self.nodes.get(own)?;
+        let store = node
+            .stores
+            .iter()
+            .find(|store| store.holds_containers() == version.architecture.is_some());
+        let store = store
+            .ok_or("the imported image is a container image, not WebAssembly, and this node has no Docker Engine")?;
+        let runtimes = ready_nodes(&self.link.replica.view(), own)
+            .into_iter()
+            .find(|(name, _)| name == own);
+        if let (Some(architecture), Some((_, runtimes))) = (&version.architecture, runtimes)
+            && runtimes.runs_containers()
+            && !runtimes.runs(version)
+        {
+            return Err(format!(
+                "the imported image is for another architecture: {architecture}"
+            ));
+        }
+        let _permit = node
+            .fetches
+            .acquire()
+            .await
+            .map_err(|error| error.to_string())?;
+        let file = node
+            .directory
+            .as_deref()
+            .map(|directory| restored_file(directory, &version.checksum));
+        let file = file.filter(|file| file.exists());
+        let others = entry.holders().filter(|holder| holder != own).map(Some);
+        let sources: Vec<_> = file.iter().map(|_| None).chain(others).collect();
+        let mut failures = Vec::new();
+        for holder in sources {
+            let received = async {
+                let contents = match (holder, file.clone()) {
+                    (None, Some(file)) => transfer::written_by(|out| {
+                        std::io::copy(&mut std::fs::File::open(file)?, out).map(drop)
+                    }),
+                    (holder, _) => {
+                        self.contents(holder.unwrap_or_default(), name, &version.checksum)
+                            .await?
+                    }
+                };
+                store.receive(version, contents).await
+            };
+            let naming = match received.await {
+                Ok(naming) => naming,
+                Err(why) => {
+                    failures.push(format!(
+                        "{}: {why}",
+                        holder.map_or("the backup".into(), |node| format!("node {node:?}"))
+                    ));
+                    continue;
+                }
+            };
+            let (before, now) = self.find(own, name).await?.unzip();
+            if now.as_ref() != local {
+                return Err("the node's own image of this name has changed meanwhile".into());
+            }
+            naming.await?;
+            // The node looks for WebAssembly first.
+            if let Some(before) =
+                before.filter(|before| store.holds_containers() && !before.holds_containers())
+            {
+                before.remove(name).await?;
+            }
+            if let Some(Err(error)) = file.map(std::fs::remove_file) {
+                tracing::warn!(%error, "cannot remove the archive of a restored image");
+            }
+            if let Err(why) = self.reconcile(name, Occasion::Fetch).await {
+                tracing::info!(
+                    image = name,
+                    why,
+                    "the node's copy of an image is not listed yet"
+                );
+            }
+            return Ok(());
+        }
+        let why = if failures.is_empty() {
+            "no node has it any more".to_owned()
+        } else {
+            failures.join("; ")
+        };
+        Err(format!(
+            "the image was imported or built in the cluster, but no node sent it ({why})"
+        ))
+    }
+}
+
+async fn imported_of(node: &Arc<Node>) -> Vec<String> {
+    let node = Arc::clone(node);
+    let names = move || {
+        Ok(node
+            .stores
+            .iter()
+            .flat_map(|store| store.imported())
+            .collect())
+    };
+    transfer::blocking(names).await.unwrap_or_default()
+}

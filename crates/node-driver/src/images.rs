@@ -1,0 +1,722 @@
+//! The images of the process's nodes, for `coracle image` and `Cluster::add_image`.
+
+#[cfg(feature = "wasm")]
+mod stores;
+
+use coracle_api::cluster::images::ClusterImage;
+use coracle_api::{Reason, Status};
+use serde::{Deserialize, Serialize};
+
+/// A WebAssembly image that a cluster's nodes have from the start.
+#[derive(Clone, Debug)]
+pub struct Image {
+    /// The name that pods use in `image`.
+    pub name: String,
+    /// The module or component, binary or text.
+    pub bytes: std::sync::Arc<[u8]>,
+}
+
+/// The largest image that is taken in, in bytes.
+pub const IMAGE_BYTES_MAX: usize = 256 << 20;
+/// The largest archive of containers' images that is passed to Docker, in bytes.
+pub const ARCHIVE_BYTES_MAX: u64 = 32 << 30;
+/// How much of a file shows whether it is an archive.
+pub const ARCHIVE_HEAD_BYTES: usize = 262;
+/// How files begin that gzip, bzip2, xz and zstd made. Docker unpacks them itself.
+const COMPRESSED: [&[u8]; 4] = [
+    &[0x1f, 0x8b],
+    b"BZh",
+    &[0xfd, b'7', b'z', b'X', b'Z', 0],
+    &[0x28, 0xb5, 0x2f, 0xfd],
+];
+
+/// Whether a file that begins like this is an archive, as `docker save` and skopeo write it.
+pub fn is_archive(head: &[u8]) -> bool {
+    head.get(257..ARCHIVE_HEAD_BYTES) == Some(b"ustar")
+        || COMPRESSED.iter().any(|magic| head.starts_with(magic))
+}
+
+/// Whether a whole file is an archive that only Docker can take: one without a WebAssembly image.
+pub fn is_for_docker(file: &[u8]) -> bool {
+    #[cfg(feature = "wasm")]
+    if coracle_images::is_wasm_archive(file) {
+        return false;
+    }
+    is_archive(file)
+}
+
+/// An image in a node's store.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ImageRecord {
+    /// The name that pods use in `image`.
+    pub name: String,
+    /// `sha256:` and the digest of its bytes.
+    pub digest: String,
+    /// Its size in bytes.
+    pub size: u64,
+    /// The time of its import or build, RFC 3339; empty for an image that is built into the
+    /// program.
+    pub created: String,
+    /// The runtime that stores and runs the image: `wasm` or `docker`.
+    pub runtime: String,
+    /// The nodes that have an imported image; empty for any other, and without a running cluster.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub nodes: Vec<String>,
+}
+
+/// The local images, with the cluster's imported images in place of those of the same names.
+pub fn with_imported(
+    mut local: Vec<ImageRecord>,
+    imported: Vec<(String, ClusterImage)>,
+) -> Vec<ImageRecord> {
+    local.retain(|record| {
+        let name = coracle_runtime::canonical_image_name(&record.name).unwrap_or_default();
+        imported.iter().all(|(other, _)| *other != name)
+    });
+    local.extend(imported.into_iter().map(|(_, image)| {
+        ImageRecord {
+            nodes: image.holders().map(str::to_owned).collect(),
+            runtime: if image.version.architecture.is_some() {
+                "docker"
+            } else {
+                "wasm"
+            }
+            .to_owned(),
+            name: image.version.name,
+            digest: image.version.digest,
+            size: image.version.size,
+            created: image.version.created.rfc3339(),
+        }
+    }));
+    local.sort_by(|a, b| (&b.runtime, &a.name).cmp(&(&a.runtime, &b.name)));
+    local
+}
+
+/// The details of an image.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ImageDetails {
+    /// The name, digest and size.
+    #[serde(flatten)]
+    pub record: ImageRecord,
+    /// The digest of its manifest; `None` if the image did not come from a registry.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub manifest: Option<String>,
+    /// A description of the program's kind, such as a command or an HTTP service.
+    pub world: String,
+    /// The interfaces or functions that it exports.
+    pub exports: Vec<String>,
+    /// The interfaces that it imports.
+    pub imports: Vec<String>,
+    /// The imports that the node lacks; a call of one fails. Empty for an [`ImageDirectory`], which
+    /// does not know the node's interfaces.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub missing_imports: Vec<String>,
+    /// The size of its compiled code in bytes; 0 if it is not compiled yet, or compiled only in
+    /// memory.
+    pub compiled_size: u64,
+}
+
+#[cfg(feature = "wasm")]
+mod wasm {
+    use std::collections::BTreeMap;
+    use std::io;
+    use std::path::{Path, PathBuf};
+    use std::sync::{Arc, OnceLock, RwLock};
+
+    use bytes::Bytes;
+    use coracle_images::Registries;
+    use coracle_replica::{Error, ErrorKind};
+    use coracle_runtime::{RuntimeHost, canonical_image_name};
+    use coracle_runtime_wasm::{Interface, NodeMemory, Placement, WasmOptions, WasmRuntime};
+    use futures_util::Stream;
+    use ring::digest::{SHA256, digest};
+
+    use super::{Image, ImageDetails, ImageRecord, Reason, Status, no_docker, no_store};
+    use crate::image_copies::store::Store;
+
+    /// How records name the store of WebAssembly images.
+    const STORE: &str = "wasm";
+
+    /// The image stores of the nodes that run WebAssembly, by the nodes' names. An import goes to
+    /// all of them.
+    #[derive(Debug, Default)]
+    pub struct Images {
+        runtimes: RwLock<BTreeMap<String, Arc<WasmRuntime>>>,
+        #[cfg(feature = "docker")]
+        docker: RwLock<BTreeMap<String, Arc<coracle_runtime_docker::DockerRuntime>>>,
+        builtin: OnceLock<Vec<ImageRecord>>,
+        /// The memory of the guests of all nodes on the system's clock, which share one machine.
+        pub guest_memory: OnceLock<Arc<NodeMemory>>,
+        /// The stubs for typed calls of pods on other members.
+        pub(crate) stubs: coracle_runtime_wasm::Stubs,
+    }
+
+    impl Images {
+        pub fn set(&self, node: &str, runtime: Arc<WasmRuntime>, builtin: &[Image]) {
+            // The same for every node.
+            self.builtin
+                .get_or_init(|| builtin.iter().map(builtin_record).collect());
+            self.runtimes
+                .write()
+                .expect("nothing panics while it holds the lock")
+                .insert(node.to_owned(), runtime);
+        }
+
+        /// A node runs containers, too.
+        #[cfg(feature = "docker")]
+        pub fn set_docker(&self, node: &str, runtime: Arc<coracle_runtime_docker::DockerRuntime>) {
+            self.docker
+                .write()
+                .expect("nothing panics while it holds the lock")
+                .insert(node.to_owned(), runtime);
+        }
+
+        /// The folder of the Engine's images and containers, where that is known.
+        #[cfg(feature = "docker")]
+        pub fn docker_root(&self) -> Option<std::path::PathBuf> {
+            self.docker
+                .read()
+                .expect("nothing panics while it holds the lock")
+                .values()
+                .find_map(|docker| docker.root())
+        }
+
+        /// The images of Docker's store, which the nodes of a process share; none where it cannot
+        /// be asked.
+        pub async fn list_containers(&self) -> Vec<ImageRecord> {
+            #[cfg(feature = "docker")]
+            {
+                let docker = self
+                    .docker
+                    .read()
+                    .expect("nothing panics while it holds the lock")
+                    .values()
+                    .next()
+                    .cloned();
+                let Some(docker) = docker else {
+                    return Vec::new();
+                };
+                docker
+                    .images()
+                    .await
+                    .unwrap_or_default()
+                    .into_iter()
+                    .map(docker_record)
+                    .collect()
+            }
+            #[cfg(not(feature = "docker"))]
+            Vec::new()
+        }
+
+        /// Gives Docker's store an archive of images, and its image a name.
+        pub async fn load(
+            &self,
+            name: &str,
+            archive: impl Stream<Item = io::Result<Bytes>> + Send + 'static,
+        ) -> Result<ImageRecord, Status> {
+            #[cfg(feature = "docker")]
+            {
+                let docker = self
+                    .docker
+                    .read()
+                    .expect("nothing panics while it holds the lock")
+                    .values()
+                    .next()
+                    .cloned();
+                let docker = docker.ok_or_else(|| no_docker(name))?;
+                if self.is_built_in(name) {
+                    return Err(built_in(name));
+                }
+                let loaded = docker
+                    .load(name, Box::pin(archive))
+                    .await
+                    .map(docker_record)
+                    .map_err(Status::bad_request)?;
+                for runtime in self.all() {
+                    // Nodes look for WebAssembly first, and the name is another image's now.
+                    runtime.remove(name).map_err(|error| refused(&error))?;
+                }
+                Ok(loaded)
+            }
+            #[cfg(not(feature = "docker"))]
+            {
+                let _ = archive;
+                Err(no_docker(name))
+            }
+        }
+
+        /// A node is gone.
+        pub(crate) fn forget(&self, node: &str) {
+            #[cfg(feature = "docker")]
+            self.docker
+                .write()
+                .expect("nothing panics while it holds the lock")
+                .remove(node);
+            self.runtimes
+                .write()
+                .expect("nothing panics while it holds the lock")
+                .remove(node);
+        }
+
+        /// The runtime of a node of this process.
+        pub(crate) fn of_node(&self, node: &str) -> Option<Arc<WasmRuntime>> {
+            self.runtimes
+                .read()
+                .expect("nothing panics while it holds the lock")
+                .get(node)
+                .cloned()
+        }
+
+        /// The stores of a node of this process, in the order in which the node looks for a name.
+        pub fn stores(&self, node: &str) -> Vec<Arc<dyn Store>> {
+            let wasm = self
+                .of_node(node)
+                .map(|runtime| Arc::new(super::stores::Wasm(runtime)) as Arc<dyn Store>);
+            #[cfg(feature = "docker")]
+            let docker = self
+                .docker
+                .read()
+                .expect("nothing panics while it holds the lock")
+                .get(node)
+                .cloned();
+            #[cfg(not(feature = "docker"))]
+            let docker: Option<Arc<super::stores::Wasm>> = None;
+            wasm.into_iter()
+                .chain(docker.map(|runtime| runtime as Arc<dyn Store>))
+                .collect()
+        }
+
+        fn all(&self) -> Vec<Arc<WasmRuntime>> {
+            self.runtimes
+                .read()
+                .expect("nothing panics while it holds the lock")
+                .values()
+                .cloned()
+                .collect()
+        }
+
+        fn runtime(&self) -> Result<Arc<WasmRuntime>, Status> {
+            self.all().into_iter().next().ok_or_else(no_store)
+        }
+
+        pub fn import(&self, name: &str, bytes: &[u8]) -> Result<ImageRecord, Status> {
+            let mut imported = Err(no_store());
+            for runtime in self.all() {
+                imported = Ok(runtime
+                    .import(name, bytes)
+                    .map(record)
+                    .map_err(|error| refused(&error))?);
+            }
+            imported
+        }
+
+        pub fn list(&self) -> Result<Vec<ImageRecord>, Status> {
+            let mut images: Vec<ImageRecord> =
+                self.runtime()?.list().into_iter().map(record).collect();
+            let builtin = self.builtin.get().into_iter().flatten();
+            // An imported image shadows a built-in image of the same name.
+            let shown: Vec<ImageRecord> = builtin
+                .filter(|image| {
+                    images
+                        .iter()
+                        .all(|other| !is_same(&other.name, &image.name))
+                })
+                .cloned()
+                .collect();
+            images.extend(shown);
+            images.sort_by(|a, b| a.name.cmp(&b.name));
+            Ok(images)
+        }
+
+        pub fn inspect(&self, name: &str) -> Result<ImageDetails, Status> {
+            details(name, self.runtime()?.inspect(name))
+        }
+
+        fn is_built_in(&self, name: &str) -> bool {
+            self.builtin
+                .get()
+                .into_iter()
+                .flatten()
+                .any(|image| is_same(&image.name, name))
+        }
+
+        pub fn remove(&self, name: &str) -> Result<(), Status> {
+            if self.is_built_in(name)
+                && self
+                    .runtime()?
+                    .list()
+                    .iter()
+                    .all(|image| !is_same(&image.name, name))
+            {
+                return Err(built_in(name));
+            }
+            let mut outcome = Err(no_store());
+            for runtime in self.all() {
+                outcome = removed(name, runtime.remove(name));
+            }
+            outcome
+        }
+    }
+
+    pub(super) fn details(
+        name: &str,
+        found: Result<Option<coracle_images::ImageDetails>, coracle_images::Error>,
+    ) -> Result<ImageDetails, Status> {
+        let found = found.map_err(|error| refused(&error))?;
+        let found = found.ok_or_else(|| not_found(name))?;
+        Ok(ImageDetails {
+            manifest: found.image.manifest.clone(),
+            record: record(found.image),
+            world: found.inspection.world().to_owned(),
+            exports: found.inspection.exports,
+            imports: found.inspection.imports,
+            missing_imports: found.missing_imports,
+            compiled_size: found.compiled_size,
+        })
+    }
+
+    fn built_in(name: &str) -> Status {
+        Status::bad_request(format!("image {name:?} is built into the program"))
+    }
+
+    fn not_found(name: &str) -> Status {
+        Status::failure(
+            404,
+            Some(Reason::NotFound),
+            format!("image {name:?} not found"),
+        )
+    }
+
+    pub(super) fn removed(
+        name: &str,
+        result: Result<bool, coracle_images::Error>,
+    ) -> Result<(), Status> {
+        match result {
+            Ok(true) => Ok(()),
+            Ok(false) => Err(not_found(name)),
+            Err(error) => Err(refused(&error)),
+        }
+    }
+
+    pub(super) fn refused(error: &coracle_images::Error) -> Status {
+        Status::bad_request(sentence(error))
+    }
+
+    #[cfg(feature = "docker")]
+    fn docker_record(image: coracle_runtime_docker::DockerImage) -> ImageRecord {
+        let coracle_runtime_docker::DockerImage {
+            name,
+            id,
+            size,
+            created,
+            ..
+        } = image;
+        // The image's author chooses the date.
+        let created =
+            coracle_base::Timestamp::from_nanos(created.saturating_mul(1_000_000_000)).rfc3339();
+        ImageRecord {
+            name,
+            digest: id,
+            size,
+            created,
+            runtime: "docker".into(),
+            nodes: Vec::new(),
+        }
+    }
+
+    fn builtin_record(image: &Image) -> ImageRecord {
+        let digest = format!("sha256:{}", hex::encode(digest(&SHA256, &image.bytes)));
+        ImageRecord {
+            name: image.name.clone(),
+            digest,
+            size: image.bytes.len() as u64,
+            created: String::new(),
+            runtime: STORE.into(),
+            nodes: Vec::new(),
+        }
+    }
+
+    /// Whether two names are of the same image, however they are written.
+    fn is_same(a: &str, b: &str) -> bool {
+        let canonical = |name: &str| canonical_image_name(name).ok();
+        a == b || canonical(a).is_some_and(|name| canonical(b) == Some(name))
+    }
+
+    pub(super) fn record(image: coracle_images::Image) -> ImageRecord {
+        let coracle_images::Image {
+            name,
+            digest,
+            size,
+            created,
+            ..
+        } = image;
+        let builtin = created == coracle_base::Timestamp::EPOCH;
+        let created = if builtin {
+            String::new()
+        } else {
+            created.rfc3339()
+        };
+        ImageRecord {
+            name,
+            digest,
+            size,
+            created,
+            runtime: STORE.into(),
+            nodes: Vec::new(),
+        }
+    }
+
+    /// An error with its causes, in one line.
+    fn sentence(error: &dyn std::error::Error) -> String {
+        let mut text = error.to_string();
+        let mut source = error.source();
+        while let Some(cause) = source {
+            text.push_str(": ");
+            text.push_str(&cause.to_string());
+            source = cause.source();
+        }
+        text
+    }
+
+    /// The runtime of a node that keeps its state in this directory, or only its code in a cache,
+    /// and runs as many pods with such stacks.
+    pub fn start(
+        (directory, code_cache): (Option<&Path>, Option<PathBuf>),
+        (pods, stack): (u32, Option<u64>),
+        placement: Placement,
+        memory: Arc<NodeMemory>,
+        builtin: Vec<Image>,
+        (registries, interfaces, formats): (
+            Registries,
+            Vec<Interface>,
+            Vec<Arc<dyn coracle_runtime_wasm::ApplicationFormat>>,
+        ),
+        host: Arc<dyn RuntimeHost>,
+    ) -> Result<Arc<WasmRuntime>, Error> {
+        let mut options = WasmOptions::default();
+        options.state_dir = directory.map(|directory| directory.join("wasm"));
+        options.code_cache = code_cache;
+        // Each pod may have a container and, at the same time, a request, a probe or a session.
+        options.max_instances = options.max_instances.max(pods.saturating_mul(2));
+        options.stack_bytes = stack.unwrap_or(options.stack_bytes);
+        options.placement = placement;
+        options.memory = memory;
+        options.registries = Some(registries);
+        options.interfaces = interfaces;
+        options.formats = formats;
+        options.builtin_names = builtin
+            .iter()
+            .filter_map(|image| canonical_image_name(&image.name).ok())
+            .collect();
+        if !builtin.is_empty() {
+            options.builtin_images = Some(Arc::new(move |name: &str| find(&builtin, name)));
+        }
+        WasmRuntime::new(options, host).map_err(|source| match source {
+            coracle_runtime_wasm::Error::Interface(why) => Error::new(ErrorKind::Invalid, why),
+            coracle_runtime_wasm::Error::Stack(_) => {
+                Error::new(ErrorKind::Invalid, source.to_string())
+            }
+            source => Error::new(
+                ErrorKind::Runtime,
+                "the WebAssembly runtime cannot be started",
+            )
+            .because(source),
+        })
+    }
+
+    fn find(images: &[Image], name: &str) -> Option<Arc<[u8]>> {
+        let canonical = |name: &str| canonical_image_name(name).ok();
+        images
+            .iter()
+            .find(|image| canonical(&image.name).as_deref() == Some(name))
+            .map(|image| Arc::clone(&image.bytes))
+    }
+}
+
+#[cfg(feature = "wasm")]
+pub use wasm::Images;
+#[cfg(feature = "wasm")]
+pub use wasm::start as start_wasm;
+
+/// Without a runtime there is no store.
+#[cfg(not(feature = "wasm"))]
+#[derive(Debug, Default)]
+pub struct Images;
+
+#[cfg(not(feature = "wasm"))]
+impl Images {
+    pub(crate) fn forget(&self, _node: &str) {}
+
+    pub fn stores(
+        &self,
+        _node: &str,
+    ) -> Vec<std::sync::Arc<dyn crate::image_copies::store::Store>> {
+        Vec::new()
+    }
+
+    pub async fn list_containers(&self) -> Vec<ImageRecord> {
+        Vec::new()
+    }
+
+    pub async fn load<A>(&self, name: &str, _archive: A) -> Result<ImageRecord, Status> {
+        Err(no_docker(name))
+    }
+
+    pub fn import(&self, _name: &str, _bytes: &[u8]) -> Result<ImageRecord, Status> {
+        Err(no_store())
+    }
+
+    pub fn list(&self) -> Result<Vec<ImageRecord>, Status> {
+        Err(no_store())
+    }
+
+    pub fn inspect(&self, _name: &str) -> Result<ImageDetails, Status> {
+        Err(no_store())
+    }
+
+    pub fn remove(&self, _name: &str) -> Result<(), Status> {
+        Err(no_store())
+    }
+}
+
+/// The image store of a data directory that no process uses.
+#[derive(Debug)]
+pub struct ImageDirectory {
+    #[cfg(feature = "wasm")]
+    store: coracle_images::ImageStore,
+    #[cfg(feature = "wasm")]
+    compiled: std::path::PathBuf,
+}
+
+impl ImageDirectory {
+    /// Opens the store of a cluster's data directory, and creates it if needed.
+    ///
+    /// # Errors
+    ///
+    /// When the directory cannot be used, or this build has no runtime that keeps images.
+    #[cfg(feature = "wasm")]
+    pub fn open(data_dir: &std::path::Path) -> Result<Self, coracle_replica::Error> {
+        let folder = data_dir.join("wasm").join("images");
+        let failed = |source| {
+            coracle_replica::Error::new(
+                coracle_replica::ErrorKind::DataDirectory,
+                "the images cannot be opened",
+            )
+            .because(source)
+        };
+        let store = coracle_images::ImageStore::open(Some(folder), None).map_err(failed)?;
+        Ok(Self {
+            store,
+            compiled: data_dir.join("wasm").join("compiled"),
+        })
+    }
+
+    /// Opens the store of a cluster's data directory.
+    ///
+    /// # Errors
+    ///
+    /// Always: this build has no runtime that keeps images.
+    #[cfg(not(feature = "wasm"))]
+    pub fn open(_data_dir: &std::path::Path) -> Result<Self, coracle_replica::Error> {
+        Err(no_store().into())
+    }
+
+    /// Imports an image: a WebAssembly module or component, binary or text, or an OCI archive of
+    /// one.
+    ///
+    /// # Errors
+    ///
+    /// When the name is invalid, the bytes are not WebAssembly, or the disk fails.
+    pub fn import(&self, name: &str, bytes: &[u8]) -> Result<ImageRecord, coracle_replica::Error> {
+        if is_for_docker(bytes) {
+            return Err(no_docker(name).into());
+        }
+        #[cfg(feature = "wasm")]
+        return Ok(self
+            .store
+            .import(name, bytes)
+            .map(wasm::record)
+            .map_err(|error| wasm::refused(&error))?);
+        #[cfg(not(feature = "wasm"))]
+        {
+            let _ = (name, bytes);
+            Err(no_store().into())
+        }
+    }
+
+    /// The details of an image.
+    ///
+    /// # Errors
+    ///
+    /// When no image has this name, or it cannot be read.
+    pub fn inspect(&self, name: &str) -> Result<ImageDetails, coracle_replica::Error> {
+        #[cfg(feature = "wasm")]
+        return Ok(wasm::details(
+            name,
+            self.store
+                .inspect(name, Some(&self.compiled), |_| Vec::new()),
+        )?);
+        #[cfg(not(feature = "wasm"))]
+        {
+            let _ = name;
+            Err(no_store().into())
+        }
+    }
+
+    /// The images, by name.
+    ///
+    /// # Errors
+    ///
+    /// When this build has no runtime that keeps images.
+    pub fn list(&self) -> Result<Vec<ImageRecord>, coracle_replica::Error> {
+        #[cfg(feature = "wasm")]
+        return Ok(self.store.list().into_iter().map(wasm::record).collect());
+        #[cfg(not(feature = "wasm"))]
+        Err(no_store().into())
+    }
+
+    /// Removes an image.
+    ///
+    /// # Errors
+    ///
+    /// When no image has this name, or the disk fails.
+    pub fn remove(&self, name: &str) -> Result<(), coracle_replica::Error> {
+        #[cfg(feature = "wasm")]
+        return Ok(wasm::removed(name, self.store.remove(name))?);
+        #[cfg(not(feature = "wasm"))]
+        {
+            let _ = name;
+            Err(no_store().into())
+        }
+    }
+}
+
+/// Why an archive is not taken in.
+fn no_docker(name: &str) -> Status {
+    Status::bad_request(format!(
+        "the file for image {name:?} is an archive of container images, which needs a cluster with Docker Engine"
+    ))
+}
+
+fn no_store() -> Status {
+    Status::failure(
+        503,
+        Some(Reason::ServiceUnavailable),
+        "this process has no node that keeps images",
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_archive_is_told_from_webassembly_by_its_beginning() {
+        let mut tar = vec![0; 512];
+        tar[..13].copy_from_slice(b"manifest.json");
+        tar[257..262].copy_from_slice(b"ustar");
+        assert!(is_archive(&tar) && is_archive(&[0x1f, 0x8b, 8, 0]));
+        assert!(!is_archive(b"\0asm\x01\0\0\0") && !is_archive(b"(module)") && !is_archive(b""));
+    }
+}

@@ -1,0 +1,193 @@
+//! The stores of both runtimes, as the copies between members use them.
+
+use std::sync::Arc;
+
+use coracle_api::cluster::images::ImageVersion;
+use coracle_base::Timestamp;
+use coracle_engine::member_controller::LocalImage;
+use coracle_images::IMAGE_SIZE_MAX;
+use coracle_peers::transfer::{self, Chunks};
+use coracle_runtime_wasm::WasmRuntime;
+use futures_util::{FutureExt as _, StreamExt as _, stream};
+use ring::digest::{SHA256, digest};
+
+use crate::image_copies::store::{Store, Work};
+
+/// The store of WebAssembly images.
+#[derive(Debug)]
+pub(super) struct Wasm(pub(super) Arc<WasmRuntime>);
+
+impl Wasm {
+    /// Does work that waits for the disk.
+    async fn with<T: Send + 'static>(
+        &self,
+        name: &str,
+        work: impl FnOnce(&WasmRuntime, &str) -> Result<T, coracle_images::Error> + Send + 'static,
+    ) -> Result<T, String> {
+        let runtime = Arc::clone(&self.0);
+        let name = name.to_owned();
+        let done = tokio::task::spawn_blocking(move || work(&runtime, &name))
+            .await
+            .map_err(|error| error.to_string())?;
+        done.map_err(|error| match std::error::Error::source(&error) {
+            Some(cause) => format!("{error}: {cause}"),
+            None => error.to_string(),
+        })
+    }
+}
+
+impl Store for Wasm {
+    fn holds_containers(&self) -> bool {
+        false
+    }
+
+    fn imported(&self) -> Vec<String> {
+        let imported = self
+            .0
+            .images()
+            .named()
+            .into_iter()
+            .filter(|(_, image)| image.manifest.is_none());
+        imported.map(|(name, _)| name).collect()
+    }
+
+    fn find<'a>(&'a self, name: &'a str) -> Work<'a, Option<LocalImage>> {
+        let local = |image: coracle_images::Image| {
+            // A built-in or pulled image is no copy of an imported one, even with the same program.
+            let is_pulled = image.manifest.is_some() || image.created == Timestamp::EPOCH;
+            let checksum = if is_pulled {
+                String::new()
+            } else {
+                image.checksum().to_owned()
+            };
+            let coracle_images::Image {
+                name,
+                digest,
+                size,
+                created,
+                ..
+            } = image;
+            LocalImage {
+                version: ImageVersion {
+                    name,
+                    digest,
+                    checksum,
+                    size,
+                    created,
+                    architecture: None,
+                },
+                is_pulled,
+            }
+        };
+        self.with(name, move |runtime, name| {
+            Ok(runtime.images().find(name).map(local))
+        })
+        .boxed()
+    }
+
+    fn verify<'a>(&'a self, name: &'a str) -> Work<'a, ()> {
+        self.with(name, |runtime, name| {
+            runtime
+                .images()
+                .find(name)
+                .map_or(Ok(()), |image| runtime.images().verify(&image))
+        })
+        .boxed()
+    }
+
+    fn export<'a>(&'a self, name: &'a str, _: &'a ImageVersion) -> Work<'a, Chunks> {
+        Box::pin(async move {
+            let bytes = self.with(name, |runtime, name| {
+                runtime
+                    .images()
+                    .find(name)
+                    .map(|image| runtime.images().export(&image))
+                    .transpose()
+            });
+            Ok(stream::iter([Ok(bytes.await?.ok_or("the image was removed")?)]).boxed())
+        })
+    }
+
+    fn receive<'a>(
+        &'a self,
+        version: &'a ImageVersion,
+        contents: Chunks,
+    ) -> Work<'a, Work<'a, ()>> {
+        Box::pin(async move {
+            let bytes = transfer::whole(contents, IMAGE_SIZE_MAX).await?;
+            let (found, bytes) = self
+                .with("", |_, _| Ok((hex::encode(digest(&SHA256, &bytes)), bytes)))
+                .await?;
+            if version.checksum.strip_prefix("sha256:") != Some(found.as_str()) {
+                return Err(format!(
+                    "the copy does not have the digest {}",
+                    version.checksum
+                ));
+            }
+            Ok(self
+                .with(&version.name, move |runtime, name| {
+                    runtime.import(name, &bytes).map(drop)
+                })
+                .boxed())
+        })
+    }
+
+    fn remove<'a>(&'a self, name: &'a str) -> Work<'a, ()> {
+        self.with(name, |runtime, name| runtime.remove(name).map(drop))
+            .boxed()
+    }
+}
+
+#[cfg(feature = "docker")]
+impl Store for coracle_runtime_docker::DockerRuntime {
+    fn holds_containers(&self) -> bool {
+        true
+    }
+
+    fn imported(&self) -> Vec<String> {
+        Vec::new()
+    }
+
+    fn find<'a>(&'a self, name: &'a str) -> Work<'a, Option<LocalImage>> {
+        Box::pin(async move {
+            let found = self.engine_images()?.find(name).await?;
+            Ok(found.map(|(version, is_local)| LocalImage {
+                version,
+                is_pulled: !is_local,
+            }))
+        })
+    }
+
+    /// Docker Engine keeps its unpacked layers to itself, and has no call that checks them.
+    fn verify<'a>(&'a self, _: &'a str) -> Work<'a, ()> {
+        std::future::ready(Ok(())).boxed()
+    }
+
+    fn export<'a>(&'a self, _: &'a str, found: &'a ImageVersion) -> Work<'a, Chunks> {
+        Box::pin(async move { Ok(self.engine_images()?.save(&found.digest)) })
+    }
+
+    fn receive<'a>(
+        &'a self,
+        version: &'a ImageVersion,
+        contents: Chunks,
+    ) -> Work<'a, Work<'a, ()>> {
+        Box::pin(async move {
+            let engine = self.engine_images()?;
+            let mut left = super::ARCHIVE_BYTES_MAX;
+            let bounded = contents.map(move |chunk| {
+                let chunk = chunk?;
+                left = left
+                    .checked_sub(chunk.len() as u64)
+                    .ok_or(std::io::ErrorKind::FileTooLarge)?;
+                Ok(chunk)
+            });
+            let id = engine.load(&version.checksum, bounded.boxed()).await?;
+            Ok(async move { engine.name(&id, &version.name).await }.boxed())
+        })
+    }
+
+    fn remove<'a>(&'a self, name: &'a str) -> Work<'a, ()> {
+        Box::pin(async move { self.engine_images()?.remove(name).await })
+    }
+}

@@ -1,0 +1,313 @@
+//! Guests' key-value store: their calls, answered from the newest view or written through the log.
+//!
+//! `coracle_key_value::Bucket` decides each call's effect. Reads wait until the view has every
+//! acknowledged write. Writes state their assumptions as preconditions. The writes of a
+//! ServiceAccount take turns and have a rate limit, so guests cannot monopolize the log.
+
+pub mod pods;
+pub mod route;
+#[cfg(feature = "redis")]
+mod server;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use coracle_api::Status;
+use coracle_apiserver::ServerOptions;
+use coracle_key_value::{Bucket, Prepared, Rows};
+use coracle_replica::replica::Replica;
+use coracle_runtime::{KeyValueAnswer, KeyValueCall, KeyValueError};
+use coracle_store::{Refused, Transaction, View};
+use tokio::sync::Semaphore;
+use tokio::time::Instant;
+
+/// The attempts of a call on a contended key. Each failure means that another writer has succeeded.
+const TRIES: u32 = 200;
+/// Later attempts pause first, so that writers on slower members get their turn.
+const TRIES_AT_ONCE: u32 = 3;
+const PAUSE_MAX: Duration = Duration::from_millis(20);
+/// The writes of an account that a member has under way; others wait.
+const WRITES_MAX: usize = 32;
+/// The bytes of log that an account's writes on a member may take in a second, and at once after a
+/// pause; others wait. The watch window of all resources has 64 MiB.
+const BYTES_A_SECOND: f64 = 2.0 * 1024.0 * 1024.0;
+const BYTES_AT_ONCE: f64 = 8.0 * 1024.0 * 1024.0;
+
+/// The guests' key-value store, as the pods and clients of one member reach it.
+#[derive(Debug)]
+pub struct KeyValues {
+    replica: Arc<Replica>,
+    options: Arc<ServerOptions>,
+    /// The ServiceAccounts that write now, or wrote in the last seconds.
+    accounts: Mutex<BTreeMap<(String, String), Arc<Account>>>,
+}
+
+/// A ServiceAccount's writes in flight on this member.
+#[derive(Debug)]
+struct Account {
+    turns: Semaphore,
+    state: Mutex<State>,
+}
+
+#[derive(Debug)]
+struct State {
+    /// The rows and bytes that these writes add.
+    reserved: Rows,
+    /// The bytes that it may write, and when that was counted; below zero for those that wait.
+    room: f64,
+    counted: Instant,
+}
+
+/// Room for a write that is under way.
+#[derive(Debug)]
+struct Reserved<'a> {
+    account: &'a Account,
+    growth: Rows,
+}
+
+impl KeyValues {
+    pub fn new(replica: Arc<Replica>, options: Arc<ServerOptions>) -> Self {
+        Self {
+            replica,
+            options,
+            accounts: Mutex::default(),
+        }
+    }
+
+    /// The account of a bucket. Those that have had nothing to write for a while are forgotten on
+    /// the way.
+    fn account(&self, bucket: &Bucket) -> Arc<Account> {
+        let (namespace, name) = bucket.account();
+        let mut accounts = self.accounts.lock().unwrap_or_else(PoisonError::into_inner);
+        accounts.retain(|_, account| Arc::strong_count(account) > 1 || !account.is_rested());
+        Arc::clone(
+            accounts
+                .entry((namespace.to_owned(), name.to_owned()))
+                .or_default(),
+        )
+    }
+}
+
+impl Default for Account {
+    fn default() -> Self {
+        let state = State {
+            reserved: Rows::default(),
+            room: BYTES_AT_ONCE,
+            counted: Instant::now(),
+        };
+        Self {
+            turns: Semaphore::new(WRITES_MAX),
+            state: Mutex::new(state),
+        }
+    }
+}
+
+impl State {
+    fn count(&mut self) {
+        let now = Instant::now();
+        let earned = now.saturating_duration_since(self.counted).as_secs_f64() * BYTES_A_SECOND;
+        self.room = (self.room + earned).min(BYTES_AT_ONCE);
+        self.counted = now;
+    }
+}
+
+impl Account {
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Whether it may write as much as one that never wrote.
+    fn is_rested(&self) -> bool {
+        let mut state = self.lock();
+        state.count();
+        state.room >= BYTES_AT_ONCE
+    }
+
+    /// Charges bytes to the rate limit, and returns the time to wait.
+    fn take(&self, bytes: usize) -> Duration {
+        let mut state = self.lock();
+        state.count();
+        state.room -= bytes as f64;
+        Duration::from_secs_f64((-state.room / BYTES_A_SECOND).max(0.0))
+    }
+
+    /// Prepares a call and reserves its growth, so that two concurrent writes cannot both take the
+    /// last room.
+    fn prepare(
+        &self,
+        options: &ServerOptions,
+        bucket: &Bucket,
+        view: &View,
+        call: &KeyValueCall,
+    ) -> Result<(Prepared, Reserved<'_>), KeyValueError> {
+        let mut state = self.lock();
+        let prepared = bucket.prepare(options, view, call, state.reserved)?;
+        let growth = match &prepared {
+            Prepared::Write { growth, .. } => *growth,
+            Prepared::Answer(_) => Rows::default(),
+        };
+        state.reserved.count += growth.count;
+        state.reserved.bytes += growth.bytes;
+        Ok((
+            prepared,
+            Reserved {
+                account: self,
+                growth,
+            },
+        ))
+    }
+}
+
+impl Drop for Reserved<'_> {
+    fn drop(&mut self) {
+        let mut state = self.account.lock();
+        state.reserved.count -= self.growth.count;
+        state.reserved.bytes -= self.growth.bytes;
+    }
+}
+
+/// Finds the bucket of a call in a view, or refuses the caller.
+type Find<'a> = &'a (dyn Fn(&View) -> Result<Bucket, KeyValueError> + Sync);
+
+/// Answers a call from the replicated store.
+async fn answer(
+    store: &KeyValues,
+    find: Find<'_>,
+    call: &KeyValueCall,
+) -> Result<KeyValueAnswer, KeyValueError> {
+    if matches!(
+        call,
+        KeyValueCall::Open | KeyValueCall::Get(_) | KeyValueCall::Keys { .. }
+    ) {
+        return read(store, find, call).await;
+    }
+    let account = store.account(&bucket_of(store, find).await?);
+    let _turn = account
+        .turns
+        .acquire()
+        .await
+        .map_err(|error| KeyValueError::Other(error.to_string()))?;
+    write(store, &account, find, call).await
+}
+
+/// The bucket, by a view that has everything that was acknowledged if an older one does not know
+/// it.
+async fn bucket_of(store: &KeyValues, find: Find<'_>) -> Result<Bucket, KeyValueError> {
+    match find(&store.replica.view()) {
+        Err(KeyValueError::AccessDenied) => {
+            store.replica.read().await.map_err(unanswered)?;
+            find(&store.replica.view())
+        }
+        found => found,
+    }
+}
+
+async fn read(
+    store: &KeyValues,
+    find: Find<'_>,
+    call: &KeyValueCall,
+) -> Result<KeyValueAnswer, KeyValueError> {
+    store.replica.read().await.map_err(unanswered)?;
+    let view = store.replica.view();
+    match find(&view)?.prepare(&store.options, &view, call, Rows::default())? {
+        Prepared::Answer(answer) => Ok(answer),
+        Prepared::Write { .. } => Err(KeyValueError::Other(
+            "a read unexpectedly produced a write".into(),
+        )),
+    }
+}
+
+async fn write(
+    store: &KeyValues,
+    account: &Account,
+    find: Find<'_>,
+    call: &KeyValueCall,
+) -> Result<KeyValueAnswer, KeyValueError> {
+    // The view may be stale. Preconditions catch that for a write, and any other outcome is checked
+    // again on a current view.
+    let mut current = false;
+    for tries in 0..TRIES {
+        let view = store.replica.view();
+        let bucket = find(&view);
+        let prepared =
+            bucket.and_then(|bucket| account.prepare(&store.options, &bucket, &view, call));
+        let (transaction, answer, _reserved) = match prepared {
+            Ok((
+                Prepared::Write {
+                    transaction,
+                    answer,
+                    ..
+                },
+                reserved,
+            )) => (transaction, answer, reserved),
+            Ok((Prepared::Answer(answer), _)) if current => return Ok(answer),
+            Err(error) if current => return Err(error),
+            outdated => {
+                drop(outdated);
+                store.replica.read().await.map_err(unanswered)?;
+                current = true;
+                continue;
+            }
+        };
+        let wait = account.take(transaction.size());
+        if !wait.is_zero() {
+            tokio::time::sleep(wait).await;
+        }
+        match propose(store, transaction).await? {
+            Ok(()) => return Ok(answer),
+            Err(refused) if refused.moved_on() => pause(tries).await,
+            // The namespace is being deleted with all its keys.
+            Err(Refused::Terminating(_)) => return Err(KeyValueError::AccessDenied),
+            Err(refused) => {
+                return Err(KeyValueError::Other(format!(
+                    "the write was refused: {refused}"
+                )));
+            }
+        }
+    }
+    Err(KeyValueError::Other(
+        "other clients keep writing the same key; try again".into(),
+    ))
+}
+
+async fn propose(
+    store: &KeyValues,
+    transaction: Transaction,
+) -> Result<Result<(), Refused>, KeyValueError> {
+    let outcome = store.replica.propose_to_a_leader(transaction).await;
+    Ok(outcome.map_err(unanswered)?.map(drop))
+}
+
+async fn pause(tries: u32) {
+    if tries >= TRIES_AT_ONCE {
+        tokio::time::sleep(Duration::from_millis(u64::from(tries)).min(PAUSE_MAX)).await;
+    }
+}
+
+/// The cluster did not answer: of a write it is not known whether it was done.
+fn unanswered(status: Status) -> KeyValueError {
+    KeyValueError::Other(status.message)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn an_account_writes_at_once_what_it_has_saved_up_and_then_at_its_rate() {
+        let account = Account::default();
+        assert!(account.take(8 << 20).is_zero());
+        assert_eq!(account.take(2 << 20), Duration::from_secs(1));
+        assert_eq!(account.take(2 << 20), Duration::from_secs(2));
+        tokio::time::advance(Duration::from_secs(2)).await;
+        assert!(account.take(0).is_zero() && !account.is_rested());
+        tokio::time::advance(Duration::from_mins(1)).await;
+        assert!(account.is_rested());
+        assert!(account.take(8 << 20).is_zero());
+        assert!(
+            !account.take(1).is_zero(),
+            "a minute saves up no more than that"
+        );
+    }
+}

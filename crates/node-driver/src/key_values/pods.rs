@@ -1,0 +1,137 @@
+//! The key-value calls of a node's pods. Each pod has a scope, and either the replicated store or a
+//! server.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use coracle_api::Uid;
+use coracle_api::annotations::outgoing::KEY_VALUE_SERVER;
+use coracle_engine::worker::Call;
+use coracle_key_value::{Bucket, scope_of};
+use coracle_network::DataPlane;
+use coracle_runtime::{KeyValueAnswer, KeyValueCall, KeyValueError};
+use coracle_store::View;
+use tokio::time::Instant;
+
+use super::KeyValues;
+#[cfg(feature = "redis")]
+use super::server::Server;
+
+/// The least time between two Events of a pod about its server, because a guest may call in a loop.
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The pods of a node that have used their keys.
+#[derive(Debug)]
+pub struct Pods {
+    store: Arc<KeyValues>,
+    known: Mutex<BTreeMap<Uid, Arc<Pod>>>,
+    /// The member's runtime drives the connections, because a guest's thread may block or end.
+    #[cfg(feature = "redis")]
+    io: tokio::runtime::Handle,
+}
+
+#[derive(Debug)]
+struct Pod {
+    scope: String,
+    /// The name of the server's Secret. `None`: the pod uses the replicated store.
+    secret: Option<String>,
+    #[cfg(feature = "redis")]
+    server: Server,
+    warned: Mutex<Option<Instant>>,
+}
+
+impl Pods {
+    pub fn new(store: Arc<KeyValues>) -> Self {
+        Self {
+            store,
+            known: Mutex::default(),
+            #[cfg(feature = "redis")]
+            io: tokio::runtime::Handle::current(),
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<Uid, Arc<Pod>>> {
+        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Closes the connections of a pod that has ended.
+    pub(crate) fn forget(&self, uid: &Uid) {
+        self.lock().remove(uid);
+    }
+
+    fn pod(&self, view: &View, uid: &Uid) -> Result<Arc<Pod>, KeyValueError> {
+        let mut pods = self.lock();
+        if let Some(pod) = pods.get(uid) {
+            return Ok(Arc::clone(pod));
+        }
+        // A last call may arrive after `forget`.
+        pods.retain(|uid, _| view.by_uid(uid).is_some());
+        let object = view.by_uid(uid).ok_or(KeyValueError::AccessDenied)?;
+        let pod = Pod {
+            scope: scope_of(view, object),
+            secret: object.value(None)["metadata"]["annotations"][KEY_VALUE_SERVER]
+                .as_str()
+                .map(str::to_owned),
+            #[cfg(feature = "redis")]
+            server: Server::new(self.io.clone()),
+            warned: Mutex::default(),
+        };
+        Ok(Arc::clone(pods.entry(uid.clone()).or_insert(Arc::new(pod))))
+    }
+
+    fn bucket(&self, view: &View, (uid, name): (&Uid, &str)) -> Result<Bucket, KeyValueError> {
+        Ok(Bucket::of_pod(view, uid, name)?.in_scope(&self.pod(view, uid)?.scope))
+    }
+
+    /// Answers a pod's call from the replicated store.
+    pub async fn answer_from_store(
+        &self,
+        (uid, name): (&Uid, &str),
+        call: &KeyValueCall,
+    ) -> Result<KeyValueAnswer, KeyValueError> {
+        if self.store.replica.is_worker {
+            coracle_key_value::check(call, coracle_key_value::VALUE_BYTES_MAX)?;
+            let call = Call::KeyValue(uid.clone(), name.to_owned(), call.clone());
+            return self
+                .store
+                .replica
+                .call(call)
+                .await
+                .map_err(super::unanswered)?;
+        }
+        super::answer(&self.store, &|view| self.bucket(view, (uid, name)), call).await
+    }
+
+    /// Answers a pod's call. `warn` gets the message of an Event if the pod's server fails.
+    pub(crate) async fn answer(
+        &self,
+        plane: &Arc<DataPlane>,
+        (uid, name): (&Uid, &str),
+        call: &KeyValueCall,
+        warn: impl FnOnce(String),
+    ) -> Result<KeyValueAnswer, KeyValueError> {
+        let bucket = super::bucket_of(&self.store, &|view| self.bucket(view, (uid, name))).await?;
+        let pod = self.pod(&self.store.replica.view(), uid)?;
+        let Some(secret) = &pod.secret else {
+            return self.answer_from_store((uid, name), call).await;
+        };
+        #[cfg(feature = "redis")]
+        let answered = pod.server.answer((plane, uid, secret), &bucket, call).await;
+        #[cfg(not(feature = "redis"))]
+        let answered = {
+            let _ = (plane, bucket);
+            Err("this program was built without the feature `redis` of the crate coracle")
+        };
+        answered.unwrap_or_else(|why| {
+            let message =
+                format!("the key-value server of Secret {secret:?} cannot be used: {why}");
+            let mut warned = pod.warned.lock().unwrap_or_else(PoisonError::into_inner);
+            if warned.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
+                *warned = Some(Instant::now());
+                warn(message.clone());
+            }
+            Err(KeyValueError::Other(message))
+        })
+    }
+}

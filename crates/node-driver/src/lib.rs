@@ -1,0 +1,39 @@
+//! Runs a member's nodes and keeps their data: images, volumes, logs and key-value stores.
+//!
+//! `coracle-node` and `coracle-engine` make the decisions. This crate does the IO for them. Read
+//! the modules in this order:
+//!
+//! | module | holds |
+//! | --- | --- |
+//! | `node` | the loop that connects the node agents to their runtimes and to the API server |
+//! | `images`, `registries`, `image_copies` | the image store, registry settings, and copies between members |
+//! | `volumes`, `claims` | local volumes, and their moves between members |
+//! | `logs`, `usage` | container logs and resource usage |
+//! | `key_values`, `component` | the guests' key-value calls, and calls of their exports |
+//! | `backup` | backups of the state together with images and volumes |
+
+#![cfg_attr(
+    not(feature = "wasm"),
+    allow(
+        clippy::unused_self,
+        reason = "without a runtime, these methods only report its absence"
+    )
+)]
+#![cfg_attr(
+    not(feature = "docker"),
+    allow(clippy::unused_async, reason = "only calls to Docker Engine await")
+)]
+
+pub mod backup;
+pub mod claims;
+#[cfg(feature = "wasm")]
+pub mod component;
+pub mod image_copies;
+pub mod images;
+pub mod key_values;
+pub mod logs;
+pub mod node;
+#[cfg(feature = "wasm")]
+pub mod registries;
+pub mod usage;
+pub mod volumes;

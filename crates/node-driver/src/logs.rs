@@ -1,0 +1,646 @@
+//! Container logs: the current instance, the first one that failed, and the last five that ended,
+//! each bounded.
+//!
+//! With a directory, the store also appends each line to a file and reads it back after a restart.
+//! The format is CRI's: `<time> <stream> <F|P> <text>`. This module decides nothing about pods.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::fs::{
+    File, OpenOptions, {self},
+};
+use std::io::{BufRead as _, BufReader, Seek as _, SeekFrom, Write as _};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+
+use bytes::Bytes;
+use coracle_api::Uid;
+use coracle_base::Timestamp;
+use coracle_replica::Error;
+use coracle_runtime::{ContainerId, LogStream};
+use tokio::runtime::Handle;
+use tokio::sync::watch;
+
+mod query;
+
+pub use query::{Instance, LogQuery};
+
+/// Bytes of one instance's log that are kept, as they are in its file; older lines go first.
+/// Kubernetes' default is 10 MiB of file.
+const INSTANCE_BYTES_MAX: usize = 1 << 20;
+/// A line's overhead in the file, and roughly in memory. It counts because a guest may write only
+/// newlines.
+const HEAD_BYTES: usize = 41;
+/// Ended instances whose logs are kept, beside the first that failed.
+const ENDED_KEPT: usize = 5;
+/// The longest line. The store splits longer ones, as container runtimes do.
+const LINE_BYTES_MAX: usize = 16 << 10;
+/// The files that stay open between writes. A node may run more containers than it may have open
+/// files.
+const OPEN_FILES_MAX: usize = 16;
+
+/// A line, or the part of one that was cut.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Line {
+    pub(crate) at: Timestamp,
+    pub(crate) stream: LogStream,
+    /// With its newline, unless it was cut or the container ended in the middle of it.
+    pub(crate) text: Bytes,
+}
+
+/// The log of one instance.
+#[derive(Debug)]
+struct InstanceLog {
+    lines: VecDeque<Line>,
+    /// The bytes of all lines, with their prefixes.
+    bytes: usize,
+    /// The number of the first line that is kept: how many were dropped before.
+    first: u64,
+    /// Lines that are not whole yet, by stream.
+    unfinished: BTreeMap<u8, (Timestamp, Vec<u8>)>,
+    ended: bool,
+    failed: bool,
+    /// The state of the file: the total number of lines saved, and whether the instance had ended.
+    /// `None`: there is no file.
+    saved: Option<(u64, bool)>,
+    /// How long the file is.
+    written: usize,
+    /// Whether a failure to save it was reported.
+    has_warned: bool,
+    /// Announces each change: the total number of lines, and whether the instance has ended.
+    changes: watch::Sender<(u64, bool)>,
+}
+
+/// The instances of one container by number. Most containers have one, and a node of the map has
+/// room for eleven.
+type Instances = BTreeMap<u32, Box<InstanceLog>>;
+
+/// The instances of one container, under their own lock. So a slow disk blocks only that
+/// container's writer.
+type Shared = Arc<Mutex<Instances>>;
+
+/// The logs of a node's containers.
+#[derive(Debug, Default)]
+pub struct LogStore {
+    directory: OnceLock<PathBuf>,
+    containers: Mutex<BTreeMap<(Uid, String), Shared>>,
+    /// The pods whose objects are there: their logs stay, even when nothing of them runs any more.
+    pods: Mutex<BTreeSet<Uid>>,
+    /// The files of the running instances that wrote last, the latest at the back.
+    open: Mutex<VecDeque<(ContainerId, File)>>,
+    /// Folders of pods that are gone, each until it is removed.
+    gone: Arc<Mutex<VecDeque<PathBuf>>>,
+}
+
+impl LogStore {
+    /// Keeps logs in this directory too, and reads the existing ones.
+    pub fn keep_in(&self, directory: &Path) -> Result<(), Error> {
+        fs::create_dir_all(directory).map_err(|source| Error::file("create", directory, source))?;
+        let found = load(directory).map_err(|source| Error::file("read", directory, source))?;
+        lock(&self.containers).extend(
+            found
+                .into_iter()
+                .map(|(key, instances)| (key, Arc::new(Mutex::new(instances)))),
+        );
+        let _ = self.directory.set(directory.to_owned());
+        Ok(())
+    }
+
+    /// Marks a container as running, so that followers wait for its output.
+    pub(crate) fn started(&self, id: &ContainerId) {
+        self.change(id, |_| ());
+    }
+
+    /// Changes the log of an instance, and its file with it.
+    fn change(&self, id: &ContainerId, change: impl FnOnce(&mut InstanceLog)) {
+        let shared = Shared::clone(
+            lock(&self.containers)
+                .entry((id.pod.clone(), id.container.clone()))
+                .or_default(),
+        );
+        let mut instances = lock(&shared);
+        let log: &mut InstanceLog = instances.entry(id.instance).or_default();
+        change(log);
+        if let Some(directory) = self.directory.get() {
+            self.save(directory, id, log);
+        }
+        log.tell();
+    }
+
+    /// Brings the file up to date. If it does not open, the next change tries again.
+    fn save(&self, directory: &Path, id: &ContainerId, log: &mut InstanceLog) {
+        if log.saved == Some((log.count(), log.ended)) {
+            return;
+        }
+        let is_new = log.saved.is_none();
+        let kept = {
+            let mut files = lock(&self.open);
+            let place = files.iter().position(|(owner, _)| owner == id);
+            place.and_then(|place| files.remove(place))
+        };
+        let reopen = || open(&path(directory, id), is_new).map(|file| (id.clone(), file));
+        let opened = kept.filter(|_| !is_new).map_or_else(reopen, Ok);
+        let saved =
+            opened.and_then(|(owner, mut file)| log.save(&mut file).map(|()| (owner, file)));
+        let (owner, file) = match saved {
+            Ok(saved) => saved,
+            // The file was removed with its pod.
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return,
+            Err(error) => {
+                if !std::mem::replace(&mut log.has_warned, true) {
+                    let path = path(directory, id);
+                    tracing::warn!(path = %path.display(), %error, "a container's log is not saved, so a restart may lose it");
+                }
+                return;
+            }
+        };
+        // Many containers write nothing after their start.
+        if is_new || log.ended {
+            return;
+        }
+        let mut files = lock(&self.open);
+        let oldest = if files.len() < OPEN_FILES_MAX {
+            None
+        } else {
+            files.pop_front()
+        };
+        files.push_back((owner, file));
+        // Closing a file may wait for the disk.
+        drop(files);
+        drop(oldest);
+    }
+
+    /// Continues the log of a container that outlived the previous process.
+    pub(crate) fn resumed(&self, id: &ContainerId) {
+        self.change(id, |log| log.ended = false);
+    }
+
+    /// When the last thing was written that is kept of one of an instance's outputs.
+    pub(crate) fn written_until(&self, id: &ContainerId, stream: LogStream) -> Option<Timestamp> {
+        let shared = self.instances(&id.pod, &id.container)?;
+        let instances = lock(&shared);
+        let log = instances.get(&id.instance)?;
+        let unfinished = log.unfinished.get(&(stream as u8)).map(|(at, _)| *at);
+        let whole = log
+            .lines
+            .iter()
+            .filter(|line| line.stream == stream)
+            .map(|line| line.at);
+        // If a stream has no retained line, all its lines may have been dropped.
+        let dropped = || {
+            log.lines
+                .front()
+                .filter(|_| log.first > 0)
+                .map(|line| line.at)
+        };
+        whole.chain(unfinished).max().or_else(dropped)
+    }
+
+    /// Appends a container's output.
+    pub(crate) fn append(&self, id: &ContainerId, stream: LogStream, bytes: &[u8], at: Timestamp) {
+        self.change(id, |log| {
+            log.append(stream, bytes, at);
+            // Output can arrive after the container's exit, and no second exit will follow to
+            // finish it.
+            if log.ended {
+                log.finish_lines();
+            }
+        });
+    }
+
+    /// Marks a container as ended. The store keeps its log for a while.
+    pub(crate) fn ended(&self, id: &ContainerId, failed: bool) {
+        self.change(id, |log| log.end(failed));
+        let Some(shared) = self.instances(&id.pod, &id.container) else {
+            return;
+        };
+        let mut instances = lock(&shared);
+        for instance in forgettable(&instances) {
+            instances.remove(&instance);
+            if let Some(directory) = self.directory.get() {
+                let id = ContainerId {
+                    instance,
+                    ..id.clone()
+                };
+                report_removal(fs::remove_file(path(directory, &id)));
+            }
+        }
+    }
+
+    /// The end of an instance's log: whole lines, at most `lines` and `bytes` together, or the end
+    /// of a longer last one.
+    pub(crate) fn tail(&self, id: &ContainerId, lines: usize, bytes: usize) -> Option<String> {
+        let shared = self.instances(&id.pod, &id.container)?;
+        let instances = lock(&shared);
+        let log = instances.get(&id.instance)?;
+        let mut tail = VecDeque::new();
+        let mut left = bytes;
+        for line in log.lines.iter().rev().take(lines) {
+            let text = &line.text;
+            if text.len() > left {
+                if tail.is_empty() {
+                    tail.push_front(text.slice(text.len() - left..));
+                }
+                break;
+            }
+            left -= text.len();
+            tail.push_front(text.clone());
+        }
+        drop(instances);
+        let tail = tail.into_iter().collect::<Vec<_>>().concat();
+        Some(String::from_utf8_lossy(&tail).into_owned()).filter(|tail| !tail.is_empty())
+    }
+
+    /// Notes that a pod's object exists.
+    pub(crate) fn pod_exists(&self, pod: &Uid) {
+        lock(&self.pods).insert(pod.clone());
+    }
+
+    /// Removes the logs of a deleted pod. Later output is removed with the sandbox.
+    pub(crate) fn pod_deleted(&self, pod: &Uid) {
+        lock(&self.pods).remove(pod);
+        self.remove(pod);
+    }
+
+    /// Nothing of a pod runs any more. The logs of one that has ended can be read until its object
+    /// is deleted.
+    pub(crate) fn sandbox_removed(&self, pod: &Uid) {
+        if !lock(&self.pods).contains(pod) {
+            self.remove(pod);
+        }
+    }
+
+    /// Removes the logs of unknown pods, once the node has listed all pods.
+    pub(crate) fn synced(&self) {
+        let pods = lock(&self.pods);
+        let gone: BTreeSet<Uid> = lock(&self.containers)
+            .keys()
+            .map(|(pod, _)| pod)
+            .filter(|pod| !pods.contains(*pod))
+            .cloned()
+            .collect();
+        drop(pods);
+        for pod in &gone {
+            self.remove(pod);
+        }
+    }
+
+    /// Removing a folder may take milliseconds, and all node agents wait for this call. So a
+    /// background task removes folders in order. The next process removes any leftovers (`synced`).
+    fn remove(&self, pod: &Uid) {
+        lock(&self.containers).retain(|(uid, _), _| uid != pod);
+        lock(&self.open).retain(|(id, _)| id.pod != *pod);
+        let Some(directory) = self.directory.get() else {
+            return;
+        };
+        let mut gone = lock(&self.gone);
+        gone.push_back(directory.join(pod.as_str()));
+        if gone.len() > 1 {
+            // The task that removes the first folder continues with the others.
+            return;
+        }
+        drop(gone);
+        let gone = Arc::clone(&self.gone);
+        let remove = move || remove_all(&gone);
+        match Handle::try_current() {
+            Ok(runtime) => drop(runtime.spawn_blocking(remove)),
+            Err(_) => remove(),
+        }
+    }
+
+    fn instances(&self, pod: &Uid, container: &str) -> Option<Shared> {
+        lock(&self.containers)
+            .get(&(pod.clone(), container.to_owned()))
+            .cloned()
+    }
+}
+
+fn report_removal(removed: std::io::Result<()>) {
+    if let Some(error) = removed
+        .err()
+        .filter(|error| error.kind() != std::io::ErrorKind::NotFound)
+    {
+        tracing::warn!(%error, "an old log of a container is not removed, and keeps its space");
+    }
+}
+
+/// Removes folders until none is left.
+fn remove_all(gone: &Mutex<VecDeque<PathBuf>>) {
+    let mut next = lock(gone).front().cloned();
+    while let Some(folder) = next {
+        report_removal(fs::remove_dir_all(folder));
+        // Both steps hold one lock. A caller between them would start a second task.
+        let mut left = lock(gone);
+        left.pop_front();
+        next = left.front().cloned();
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Default for InstanceLog {
+    fn default() -> Self {
+        Self {
+            lines: VecDeque::new(),
+            bytes: 0,
+            first: 0,
+            unfinished: BTreeMap::new(),
+            ended: false,
+            failed: false,
+            saved: None,
+            written: 0,
+            has_warned: false,
+            changes: watch::channel((0, false)).0,
+        }
+    }
+}
+
+impl InstanceLog {
+    fn append(&mut self, stream: LogStream, bytes: &[u8], at: Timestamp) {
+        let (mut began, mut written) = self
+            .unfinished
+            .remove(&(stream as u8))
+            .unwrap_or((at, Vec::new()));
+        // Where the next newline may be.
+        let mut from = written.len();
+        written.extend_from_slice(bytes);
+        // Its lines share it: a write may have tens of thousands.
+        let mut rest = Bytes::from(written);
+        while !rest.is_empty() {
+            let new = &rest[from..rest.len().min(LINE_BYTES_MAX)];
+            let end = new
+                .iter()
+                .position(|byte| *byte == b'\n')
+                .map(|newline| from + newline + 1);
+            let is_long = rest.len() > LINE_BYTES_MAX;
+            let Some(length) = end.or(is_long.then_some(LINE_BYTES_MAX)) else {
+                self.unfinished.insert(stream as u8, (began, rest.into()));
+                return;
+            };
+            self.push(Line {
+                at: began,
+                stream,
+                text: rest.split_to(length),
+            });
+            from = 0;
+            if end.is_some() {
+                began = at;
+            }
+        }
+    }
+
+    fn end(&mut self, failed: bool) {
+        self.finish_lines();
+        self.ended = true;
+        self.failed = failed;
+    }
+
+    /// Nothing follows in the lines that are not whole.
+    fn finish_lines(&mut self) {
+        for (stream, (at, line)) in std::mem::take(&mut self.unfinished) {
+            let stream = if stream == LogStream::Stdout as u8 {
+                LogStream::Stdout
+            } else {
+                LogStream::Stderr
+            };
+            self.push(Line {
+                at,
+                stream,
+                text: line.into(),
+            });
+        }
+    }
+
+    fn push(&mut self, line: Line) {
+        self.bytes += HEAD_BYTES + line.text.len();
+        self.lines.push_back(line);
+        while self.bytes > INSTANCE_BYTES_MAX {
+            let Some(oldest) = self.lines.pop_front() else {
+                break;
+            };
+            self.bytes -= HEAD_BYTES + oldest.text.len();
+            self.first += 1;
+        }
+    }
+
+    /// How many lines there ever were.
+    fn count(&self) -> u64 {
+        self.first + self.lines.len() as u64
+    }
+
+    /// Appends the new lines to the file. At twice the bound, rewrites the file with the retained
+    /// lines.
+    fn save(&mut self, file: &mut File) -> std::io::Result<()> {
+        let count = self.count();
+        let (saved, _) = self.saved.unwrap_or_default();
+        let new = usize::try_from(count - saved)
+            .map_or(self.lines.len(), |new| new.min(self.lines.len()));
+        let mut out = self.encode(self.lines.len() - new);
+        let begins_anew =
+            saved < self.first || self.written.saturating_add(out.len()) > 2 * INSTANCE_BYTES_MAX;
+        if begins_anew {
+            out = self.encode(0);
+            self.written = 0;
+        }
+        self.saved = Some((count, self.ended));
+        // A piece of it may have been written: that file is not gone on with.
+        let from = std::mem::replace(&mut self.written, usize::MAX);
+        self.written = write(file, from, &out)?;
+        Ok(())
+    }
+
+    /// The lines from one on as they are in the file, and how it ended.
+    fn encode(&self, from: usize) -> Vec<u8> {
+        let lines = self.lines.range(from..);
+        let mut out =
+            Vec::with_capacity(lines.clone().map(|line| HEAD_BYTES + line.text.len()).sum());
+        // The lines of one write share their prefix.
+        let mut like = None;
+        let mut head = String::new();
+        for line in lines {
+            let is_whole = line.text.ends_with(b"\n");
+            if like != Some((line.at, line.stream, is_whole)) {
+                like = Some((line.at, line.stream, is_whole));
+                head = self::head(line, is_whole);
+            }
+            out.extend_from_slice(head.as_bytes());
+            out.extend_from_slice(&line.text);
+            if !is_whole {
+                out.push(b'\n');
+            }
+        }
+        if self.ended {
+            // A line that no container can write: its stream has another name.
+            let how = if self.failed { "failed" } else { "done" };
+            out.extend_from_slice(
+                format!("{} end F {how}\n", Timestamp::EPOCH.rfc3339_nano()).as_bytes(),
+            );
+        }
+        out
+    }
+
+    fn tell(&self) {
+        self.changes.send_replace((self.count(), self.ended));
+    }
+}
+
+/// Which ended instances need not be kept: all but the last five and the first that failed.
+fn forgettable(instances: &Instances) -> Vec<u32> {
+    let ended: Vec<u32> = instances
+        .iter()
+        .filter(|(_, log)| log.ended)
+        .map(|(instance, _)| *instance)
+        .collect();
+    let first_failed = instances
+        .iter()
+        .find(|(_, log)| log.failed)
+        .map(|(instance, _)| *instance);
+    let surplus = ended.len().saturating_sub(ENDED_KEPT);
+    ended
+        .into_iter()
+        .take(surplus)
+        .filter(|instance| Some(*instance) != first_failed)
+        .collect()
+}
+
+fn path(directory: &Path, id: &ContainerId) -> PathBuf {
+    directory
+        .join(id.pod.as_str())
+        .join(&id.container)
+        .join(format!("{}.log", id.instance))
+}
+
+/// The file of an instance. One that is gone was removed with its pod, and is not made again.
+fn open(path: &Path, is_new: bool) -> std::io::Result<File> {
+    if let Some(folder) = path.parent().filter(|_| is_new) {
+        fs::create_dir_all(folder)?;
+    }
+    OpenOptions::new()
+        .write(true)
+        .create(is_new)
+        .truncate(false)
+        .open(path)
+}
+
+/// Writes from an offset and returns the file's new length. A rewrite overwrites and then
+/// truncates, because ext4 (`auto_da_alloc`) waits for the disk when it closes a file that was
+/// emptied first.
+fn write(file: &mut File, from: usize, bytes: &[u8]) -> std::io::Result<usize> {
+    file.seek(SeekFrom::Start(from as u64))?;
+    file.write_all(bytes)?;
+    let length = from + bytes.len();
+    if from == 0 {
+        file.set_len(length as u64)?;
+    }
+    Ok(length)
+}
+
+/// A line's prefix in the file.
+fn head(line: &Line, is_whole: bool) -> String {
+    let stream = if line.stream == LogStream::Stdout {
+        "stdout"
+    } else {
+        "stderr"
+    };
+    format!(
+        "{} {stream} {} ",
+        line.at.rfc3339_nano(),
+        if is_whole { "F" } else { "P" }
+    )
+}
+
+fn load(directory: &Path) -> std::io::Result<BTreeMap<(Uid, String), Instances>> {
+    let mut found: BTreeMap<(Uid, String), Instances> = BTreeMap::new();
+    for pod in fs::read_dir(directory)? {
+        let pod = pod?;
+        // Old output is no reason to refuse a start.
+        if let Err(error) = load_pod(&pod, &mut found) {
+            tracing::warn!(path = %pod.path().display(), %error, "the earlier logs of a pod cannot be read; delete them");
+        }
+    }
+    Ok(found)
+}
+
+fn load_pod(
+    pod: &fs::DirEntry,
+    found: &mut BTreeMap<(Uid, String), Instances>,
+) -> std::io::Result<()> {
+    for container in fs::read_dir(pod.path())? {
+        let container = container?;
+        for file in fs::read_dir(container.path())? {
+            let file = file?;
+            let name = file.file_name().to_string_lossy().into_owned();
+            let Some(instance) = name
+                .strip_suffix(".log")
+                .and_then(|number| number.parse().ok())
+            else {
+                continue;
+            };
+            let key = (
+                Uid::from(&*pod.file_name().to_string_lossy()),
+                container.file_name().to_string_lossy().into_owned(),
+            );
+            found
+                .entry(key)
+                .or_default()
+                .insert(instance, Box::new(load_instance(&file.path())?));
+        }
+    }
+    Ok(())
+}
+
+/// An instance of before the process was started again: it has ended, one way or another.
+fn load_instance(path: &Path) -> std::io::Result<InstanceLog> {
+    let mut log = InstanceLog::default();
+    let mut tells_end = false;
+    let mut file = BufReader::new(File::open(path)?);
+    let mut line = Vec::new();
+    loop {
+        line.clear();
+        file.read_until(b'\n', &mut line)?;
+        // A full disk or a power cut can leave a last line without its newline. The next write goes
+        // over it.
+        let Some(line) = line.strip_suffix(b"\n") else {
+            break;
+        };
+        log.written += line.len() + 1;
+        let mut parts = line.splitn(4, |byte| *byte == b' ');
+        let text =
+            |part: Option<&[u8]>| String::from_utf8_lossy(part.unwrap_or_default()).into_owned();
+        let at = text(parts.next());
+        let stream = text(parts.next());
+        let tag = text(parts.next());
+        let rest = parts.next().unwrap_or_default();
+        let stream = match stream.as_str() {
+            "stdout" => LogStream::Stdout,
+            "stderr" => LogStream::Stderr,
+            "end" => {
+                tells_end = true;
+                log.failed = rest == b"failed";
+                continue;
+            }
+            _ => continue, // a damaged line
+        };
+        let mut bytes = rest.to_vec();
+        if tag == "F" {
+            bytes.push(b'\n');
+        }
+        log.push(Line {
+            at: Timestamp::parse(&at).unwrap_or_default(),
+            stream,
+            text: bytes.into(),
+        });
+        tells_end = false;
+    }
+    log.ended = true;
+    log.saved = Some((log.count(), tells_end));
+    log.tell();
+    Ok(log)
+}
+
+/// The store that writers and readers share.
+pub type SharedLogs = Arc<LogStore>;
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,475 @@
+//! The nodes of a member: one loop steps their [`NodeSet`].
+//!
+//! The set decides. This loop only carries its outputs to runtimes, the API server and the brain,
+//! and brings answers back.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::{Arc, RwLock};
+
+use coracle_api::{Request, Response, Uid};
+use coracle_base::Rng;
+use coracle_credentials::keyring::Keyring;
+use coracle_engine::membership::removed_node;
+use coracle_engine::{NodeSet, NodeSetInput, NodeSetOutput};
+use coracle_node::fake::Script;
+use coracle_node::{Input, NodeAgent};
+use coracle_raft::MemberId;
+use coracle_replica::metrics::Metrics;
+use coracle_replica::replica::{Replica, has_state};
+use coracle_runtime::{ImageError, Runtime, RuntimeCommand, RuntimeEvent};
+use futures_util::future::BoxFuture;
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinHandle;
+
+use crate::image_copies::{Copies, ImageNodes};
+use crate::images::Images;
+use crate::logs::LogStore;
+use crate::usage::{
+    Book, {self},
+};
+use crate::volumes::VolumeNodes;
+
+mod checkpoint;
+#[cfg(feature = "docker")]
+mod guests;
+mod host;
+#[cfg(feature = "docker")]
+mod runtimes;
+
+pub use checkpoint::Keeper;
+pub use host::Host;
+#[cfg(feature = "docker")]
+pub use runtimes::Known;
+#[cfg(feature = "docker")]
+pub use runtimes::Part;
+#[cfg(feature = "docker")]
+pub use runtimes::Runtimes;
+
+/// Gives other parts of the process each node's runtime, by the node's name.
+#[derive(Debug, Default)]
+pub struct Nodes {
+    runtimes: RwLock<BTreeMap<String, Arc<dyn Runtime>>>,
+    routes: RwLock<BTreeMap<std::net::IpAddr, (String, Uid)>>,
+    /// The resource usage of the nodes.
+    pub usage: Book,
+    pub images: Arc<ImageNodes>,
+    pub volumes: Arc<VolumeNodes>,
+}
+
+impl Nodes {
+    /// The runtime of a node of this process.
+    pub fn runtime(&self, node: &str) -> Option<Arc<dyn Runtime>> {
+        self.runtimes
+            .read()
+            .expect("nothing panics while it holds the lock")
+            .get(node)
+            .cloned()
+    }
+
+    /// The node and pod that have an address.
+    pub fn pod_at(&self, address: std::net::IpAddr) -> Option<(String, Uid)> {
+        self.routes
+            .read()
+            .expect("nothing panics while it holds the lock")
+            .get(&address)
+            .cloned()
+    }
+
+    /// The address of a pod of this process, from before its containers start.
+    pub fn address_of(&self, pod: &Uid) -> Option<std::net::IpAddr> {
+        let routes = self
+            .routes
+            .read()
+            .expect("nothing panics while it holds the lock");
+        routes
+            .iter()
+            .find(|(_, (_, owner))| owner == pod)
+            .map(|(address, _)| *address)
+    }
+
+    /// Removes a node and its routes.
+    fn forget(&self, node: &str, addresses: &BTreeSet<IpAddr>) {
+        self.runtimes
+            .write()
+            .expect("nothing panics while it holds the lock")
+            .remove(node);
+        self.usage.forget(node);
+        self.images.forget(node);
+        let mut routes = self
+            .routes
+            .write()
+            .expect("nothing panics while it holds the lock");
+        for address in addresses {
+            if routes.get(address).is_some_and(|(owner, _)| owner == node) {
+                routes.remove(address);
+            }
+        }
+    }
+
+    fn add(&self, node: &str, runtime: Arc<dyn Runtime>) {
+        self.runtimes
+            .write()
+            .expect("nothing panics while it holds the lock")
+            .insert(node.to_owned(), runtime);
+    }
+
+    fn route(&self, node: &str, address: std::net::IpAddr, pod: Option<Uid>) {
+        let mut routes = self
+            .routes
+            .write()
+            .expect("nothing panics while it holds the lock");
+        match pod {
+            Some(pod) => routes.insert(address, (node.to_owned(), pod)),
+            None => routes.remove(&address),
+        };
+    }
+}
+
+/// A message to the loop. The agents' requests bound the queue: every command has one answer, and a
+/// container ends once.
+#[derive(Debug)]
+pub enum News {
+    /// A node joins the loop.
+    Join(Box<Joining>),
+    /// An input of the set.
+    Input(NodeSetInput),
+}
+
+impl News {
+    /// An input for the agent of a node.
+    pub fn agent(node: impl Into<Arc<str>>, input: Input) -> Self {
+        Self::Input(NodeSetInput::Agent(node.into(), input))
+    }
+}
+
+/// A node with a real runtime, which answers through its [`Host`].
+#[derive(Debug)]
+pub struct Joining {
+    pub agent: NodeAgent,
+    pub runtime: Arc<dyn Runtime>,
+    pub keeper: Option<Keeper>,
+}
+
+/// The runtime and the disk of a node that has joined.
+#[derive(Debug)]
+struct RealNode {
+    runtime: Arc<dyn Runtime>,
+    keeper: Option<Keeper>,
+    /// The write of the latest checkpoint.
+    saving: Option<JoinHandle<()>>,
+}
+
+/// The loop.
+#[derive(Debug)]
+pub struct NodeLoop {
+    set: NodeSet,
+    news: mpsc::UnboundedReceiver<News>,
+    /// The address at which other machines reach the real nodes.
+    address: watch::Receiver<Option<IpAddr>>,
+    /// The real nodes that wait for a current view. Meanwhile each runs the pods of its checkpoint.
+    unlisted: Vec<Arc<str>>,
+    effects: Effects,
+}
+
+/// What the node loop needs from its member. The member's API server implements it.
+pub trait MemberApi: std::fmt::Debug + Send + Sync {
+    /// The member's replica of the cluster's state.
+    fn replica(&self) -> &Arc<Replica>;
+
+    /// The cluster's keys. Nodes renew their pods' tokens when these change.
+    fn keyring(&self) -> &Keyring;
+
+    /// The table in which the loop registers its nodes and the addresses of their pods.
+    fn nodes(&self) -> &Nodes;
+
+    /// Fetches imported images from other members.
+    fn copies(&self) -> Copies;
+
+    /// A new random number generator, derived from the member's seed.
+    fn fork_rng(&self) -> Rng;
+
+    /// Answers a node's request to the Kubernetes API.
+    fn respond(&self, request: Request) -> BoxFuture<'_, Response>;
+}
+
+/// Carries out the outputs of the set.
+#[derive(Debug)]
+struct Effects {
+    member: MemberId,
+    api: Arc<dyn MemberApi>,
+    logs: Arc<LogStore>,
+    images: Arc<Images>,
+    metrics: Arc<Metrics>,
+    news: mpsc::UnboundedSender<News>,
+    /// The nodes with a real runtime.
+    real: BTreeMap<Arc<str>, RealNode>,
+}
+
+impl NodeLoop {
+    /// A loop without nodes, and its queue: they come by [`News::Join`].
+    pub fn new(
+        member: MemberId,
+        api: Arc<dyn MemberApi>,
+        (logs, images, metrics): (Arc<LogStore>, Arc<Images>, Arc<Metrics>),
+        address: watch::Receiver<Option<IpAddr>>,
+        scripts: BTreeMap<String, Script>,
+    ) -> (Self, mpsc::UnboundedSender<News>) {
+        let (sender, news) = mpsc::unbounded_channel();
+        let set = NodeSet::new(scripts, api.fork_rng());
+        let effects = Effects {
+            member,
+            api,
+            logs,
+            images,
+            metrics,
+            news: sender.clone(),
+            real: BTreeMap::new(),
+        };
+        (
+            Self {
+                set,
+                news,
+                address,
+                unlisted: Vec::new(),
+                effects,
+            },
+            sender,
+        )
+    }
+
+    /// Runs until the member stops.
+    pub async fn run(mut self) {
+        self.work().await;
+        let now = self.effects.api.replica().now();
+        for (
+            name,
+            RealNode {
+                runtime,
+                keeper,
+                saving,
+            },
+        ) in std::mem::take(&mut self.effects.real)
+        {
+            if let Some(saving) = saving {
+                let _ = saving.await;
+            }
+            // A pod of the last second would otherwise lack its token, and could not start without
+            // a majority.
+            if let Some((keeper, checkpoint)) = keeper.zip(self.set.final_checkpoint(now, &name)) {
+                // The keeper logs a failure.
+                let _ = keeper.save(checkpoint).await;
+            }
+            runtime.shutdown().await;
+        }
+        // The pods of these nodes become unreachable.
+        for (name, addresses) in self.set.into_routes() {
+            self.effects.api.nodes().forget(&name, &addresses);
+            self.effects.images.forget(&name);
+        }
+    }
+
+    async fn work(&mut self) -> Option<()> {
+        let replica = Arc::clone(self.effects.api.replica());
+        let mut views = replica.views.clone();
+        let mut leads = replica.leads.clone();
+        let mut address = self.address.clone();
+        let mut trust = self.effects.api.keyring().subscribe();
+        let mut generation = trust.borrow_and_update().key_generation;
+        self.follow();
+        loop {
+            if self.set.adopts_next() {
+                // A new leader adopts all fake nodes, and must serve clients between them.
+                tokio::task::yield_now().await;
+            }
+            if self.set.wants_view() {
+                self.follow();
+            }
+            tokio::select! {
+                biased;
+                () = replica.shutdown.cancelled() => return None,
+                news = self.news.recv() => match news? {
+                    News::Join(joining) => self.join(*joining),
+                    News::Input(input) => self.step(input),
+                },
+                changed = leads.changed() => changed.ok().map(|()| self.follow())?,
+                changed = address.changed() => changed.ok().map(|()| self.move_to(*address.borrow_and_update()))?,
+                changed = trust.changed() => {
+                    changed.ok()?;
+                    let newest = trust.borrow_and_update().key_generation;
+                    if std::mem::replace(&mut generation, newest) != newest {
+                        self.tell_real_nodes(|| Input::TokenKeyReplaced);
+                    }
+                }
+                changed = views.changed() => changed.ok().map(|()| self.follow())?,
+                () = replica.clock.wake_at(self.set.next_wakeup()) => self.step(NodeSetInput::Tick),
+            }
+        }
+    }
+
+    /// Passes on what the brain has published.
+    fn follow(&mut self) {
+        let replica = self.effects.api.replica();
+        let input = NodeSetInput::View {
+            leads: *replica.leads.borrow(),
+            view: replica.view(),
+        };
+        self.step(input);
+        self.list();
+    }
+
+    fn list(&mut self) {
+        while !self.unlisted.is_empty() {
+            let view = self.effects.api.replica().view();
+            let Some(name) = self.unlisted.pop_if(|_| has_state(&view)) else {
+                return;
+            };
+            self.step(NodeSetInput::List(name, view));
+        }
+    }
+
+    fn join(
+        &mut self,
+        Joining {
+            agent,
+            runtime,
+            keeper,
+        }: Joining,
+    ) {
+        let name: Arc<str> = agent.config().name.as_str().into();
+        self.effects.api.nodes().add(&name, Arc::clone(&runtime));
+        self.effects.real.insert(
+            Arc::clone(&name),
+            RealNode {
+                runtime,
+                keeper,
+                saving: None,
+            },
+        );
+        self.step(NodeSetInput::Join(Box::new(agent)));
+        self.unlisted.push(name);
+        self.list();
+    }
+
+    /// The machine has another address.
+    fn move_to(&mut self, address: Option<IpAddr>) {
+        let Some(address) = address else { return };
+        self.tell_real_nodes(|| Input::AddressChanged(address));
+    }
+
+    fn tell_real_nodes(&mut self, input: impl Fn() -> Input) {
+        for node in self.effects.real.keys().cloned().collect::<Vec<_>>() {
+            self.step(NodeSetInput::Agent(node, input()));
+        }
+    }
+
+    fn step(&mut self, input: NodeSetInput) {
+        for (node, output) in self.set.step(self.effects.api.replica().now(), input) {
+            self.effects.carry_out(node, output);
+        }
+    }
+}
+
+impl Effects {
+    /// Passes a command on. Before a pull, the node gets the cluster's imported image of that name.
+    fn command(&self, node: Arc<str>, command: RuntimeCommand) {
+        let runtime = Arc::clone(&self.real[&node].runtime);
+        let RuntimeCommand::PullImage { pull, image, .. } = &command else {
+            return runtime.command(command);
+        };
+        let pull = *pull;
+        let image = image.clone();
+        let copies = self.api.copies();
+        let news = self.news.clone();
+        if !copies.may_matter(&image) {
+            return runtime.command(command);
+        }
+        let tell =
+            move |event| drop(news.send(News::agent(Arc::clone(&node), Input::Runtime(event))));
+        tokio::spawn(
+            self.api
+                .replica()
+                .shutdown
+                .clone()
+                .run_until_cancelled_owned(async move {
+                    match copies
+                        .provide(&image, &|| tell(RuntimeEvent::ImagePulling { pull }))
+                        .await
+                    {
+                        Ok(()) => runtime.command(command),
+                        Err(why) => tell(RuntimeEvent::ImageReady {
+                            pull,
+                            image,
+                            result: Err(ImageError::Pull(why)),
+                        }),
+                    }
+                }),
+        );
+    }
+
+    fn carry_out(&mut self, node: Arc<str>, output: NodeSetOutput) {
+        let api = &self.api;
+        match output {
+            NodeSetOutput::Request(id, request) => {
+                let api = Arc::clone(api);
+                let news = self.news.clone();
+                let refusal = removed_node::refusal_of_registration(
+                    &api.replica().view(),
+                    self.member,
+                    &request,
+                );
+                tokio::spawn(async move {
+                    let response = match refusal {
+                        Some(status) => Response::json(status.code, status.to_json()),
+                        None => api.respond(request).await,
+                    };
+                    let _ = news.send(News::Input(NodeSetInput::Answer(node, id, response)));
+                });
+            }
+            NodeSetOutput::Runtime(command) => self.command(node, command),
+            NodeSetOutput::Checkpoint(checkpoint) => {
+                let real = self.real.get_mut(&node);
+                let keeper = real.as_ref().and_then(|real| real.keeper.clone());
+                let news = self.news.clone();
+                let saving = tokio::spawn(async move {
+                    let result = if let Some(keeper) = keeper {
+                        keeper.save(checkpoint).await
+                    } else {
+                        Ok(())
+                    };
+                    let _ = news.send(News::agent(node, Input::CheckpointSaved(result)));
+                });
+                if let Some(real) = real {
+                    real.saving = Some(saving);
+                }
+            }
+            NodeSetOutput::Heartbeat(heartbeat) => {
+                if let Some(heartbeat) = heartbeat {
+                    self.metrics.heartbeat(&node, &heartbeat);
+                    let is_real = self.real.contains_key(&node);
+                    // A fake node is measured where its pods' annotations say that they use
+                    // something.
+                    if is_real || !heartbeat.usage.is_empty() || api.nodes().usage.has(&node) {
+                        let machine = if is_real && !api.replica().clock.is_virtual() {
+                            usage::machine()
+                        } else {
+                            None
+                        };
+                        api.nodes()
+                            .usage
+                            .record(&node, api.replica().now(), &heartbeat, machine);
+                    }
+                }
+                // A full queue loses a heartbeat, not the node: the next comes in ten seconds.
+                api.replica()
+                    .brain
+                    .try_send(coracle_engine::Input::Heartbeat(node.to_string()));
+            }
+            NodeSetOutput::Route(address, pod) => api.nodes().route(&node, address, pod),
+            NodeSetOutput::PodExists(pod) => self.logs.pod_exists(&pod),
+            NodeSetOutput::PodDeleted(pod) => self.logs.pod_deleted(&pod),
+            NodeSetOutput::Listed => self.logs.synced(),
+            NodeSetOutput::Left(addresses) => api.nodes().forget(&node, &addresses),
+        }
+    }
+}

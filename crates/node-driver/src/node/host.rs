@@ -1,0 +1,177 @@
+//! The host of a node's runtime: events go to the loop, output to the logs, connections to the
+//! dialer.
+
+use std::net::SocketAddr;
+use std::sync::{Arc, OnceLock, Weak};
+
+use coracle_api::Uid;
+use coracle_base::Timestamp;
+use coracle_network::{DataPlane, dialer, guest_http};
+use coracle_runtime::{
+    Connecting, ConnectingHttp, ContainerId, Destination, KeyValueAnswering, KeyValueCall,
+    KeyValueError, LOG_TAIL_BYTES, LOG_TAIL_LINES, LogStream, OpenError, Resolving, RuntimeEvent,
+    RuntimeHost,
+};
+use coracle_runtime_function::FunctionRuntime;
+use tokio::sync::mpsc;
+
+use super::News;
+use crate::key_values::pods::Pods;
+use crate::logs::LogStore;
+
+/// The host of one node's runtime. Its reference to the data plane is weak, because the data plane
+/// has the runtime.
+#[derive(Debug)]
+pub struct Host {
+    pub node: String,
+    pub news: mpsc::UnboundedSender<News>,
+    pub logs: Arc<LogStore>,
+    pub options: Arc<coracle_apiserver::ServerOptions>,
+    pub key_values: Arc<Pods>,
+    pub data_plane: Weak<DataPlane>,
+    /// The runtime of the host's functions, where the node has some.
+    pub functions: OnceLock<Weak<FunctionRuntime>>,
+}
+
+impl Host {
+    fn data_plane(&self) -> Result<Arc<DataPlane>, OpenError> {
+        self.data_plane
+            .upgrade()
+            .ok_or_else(|| OpenError("the node is stopping".into()))
+    }
+}
+
+impl RuntimeHost for Host {
+    fn event(&self, mut event: RuntimeEvent) {
+        match &mut event {
+            RuntimeEvent::ContainerStarted { id, result: Ok(()) } => self.logs.started(id),
+            RuntimeEvent::ContainerExited { id, exit } => {
+                self.logs.ended(id, exit.code != 0);
+                if exit.code != 0 {
+                    exit.log_tail = self.logs.tail(id, LOG_TAIL_LINES, LOG_TAIL_BYTES);
+                }
+            }
+            RuntimeEvent::Existing(existing) => {
+                for found in existing {
+                    match &found.exit {
+                        None => self.logs.resumed(&found.id),
+                        Some(exit) => self.logs.ended(&found.id, exit.code != 0),
+                    }
+                }
+            }
+            RuntimeEvent::SandboxRemoved { pod } => {
+                self.logs.sandbox_removed(pod);
+                self.key_values.forget(pod);
+            }
+            // The agent takes one report for the whole node.
+            RuntimeEvent::Stats(usage) => {
+                usage.extend(
+                    self.functions
+                        .get()
+                        .and_then(Weak::upgrade)
+                        .into_iter()
+                        .flat_map(|runtime| runtime.usage()),
+                );
+            }
+            _ => {}
+        }
+        // The loop is gone only when the process is.
+        let _ = self.news.send(News::agent(
+            self.node.as_str(),
+            coracle_node::Input::Runtime(event),
+        ));
+    }
+
+    fn log(&self, container: &ContainerId, stream: LogStream, bytes: &[u8]) {
+        if let Ok(plane) = self.data_plane() {
+            self.logs
+                .append(container, stream, bytes, plane.api.now().wall);
+        }
+    }
+
+    fn log_at(&self, container: &ContainerId, stream: LogStream, at: Timestamp, bytes: &[u8]) {
+        self.logs.append(container, stream, bytes, at);
+    }
+
+    fn logged_until(&self, container: &ContainerId, stream: LogStream) -> Option<Timestamp> {
+        self.logs.written_until(container, stream)
+    }
+
+    fn connect(&self, from: &Uid, to: Destination) -> Connecting {
+        let plane = self.data_plane();
+        let from = from.clone();
+        Box::pin(async move {
+            let plane = plane?;
+            dialer::dial_from_pod(&plane, &from, &to).await
+        })
+    }
+
+    fn connect_http(&self, from: &Uid, to: Destination, is_tls: bool) -> ConnectingHttp {
+        let plane = self.data_plane();
+        let from = from.clone();
+        Box::pin(async move {
+            let plane = plane?;
+            guest_http::connect(&plane, &from, &to, is_tls).await
+        })
+    }
+
+    #[cfg(feature = "wasm")]
+    fn logins(&self, image: &str) -> coracle_runtime::FindingLogins {
+        let image = image.to_owned();
+        Box::pin(async move { crate::registries::user_logins(&image).await })
+    }
+
+    fn key_value(&self, from: &Uid, bucket: &str, call: KeyValueCall) -> KeyValueAnswering {
+        let store = Arc::clone(&self.key_values);
+        let from = from.clone();
+        let bucket = bucket.to_owned();
+        let plane = self.data_plane();
+        let news = self.news.clone();
+        let node = self.node.clone();
+        Box::pin(async move {
+            let warn = |message| {
+                let event = RuntimeEvent::KeyValueFailed {
+                    pod: from.clone(),
+                    message,
+                };
+                let _ = news.send(News::agent(
+                    node.as_str(),
+                    coracle_node::Input::Runtime(event),
+                ));
+            };
+            let plane = plane.map_err(|error| KeyValueError::Other(error.0))?;
+            store.answer(&plane, (&from, &bucket), &call, warn).await
+        })
+    }
+
+    fn check_imports(&self, pod: &Uid, interfaces: &[String]) -> Result<(), String> {
+        let view = self
+            .data_plane()
+            .map_err(|error| error.0)?
+            .views
+            .borrow()
+            .clone();
+        let mut open = interfaces.to_vec();
+        open.retain(|interface| !coracle_engine::worker::is_granted(&view, pod, interface));
+        coracle_apiserver::rbac::check_imports(&self.options, &view, pod, &open)
+    }
+
+    fn datagrams(&self, from: &Uid, port: u16, to: SocketAddr) -> Connecting {
+        let plane = self.data_plane();
+        let from = from.clone();
+        Box::pin(async move {
+            let plane = plane?;
+            dialer::datagrams_from_pod(&plane, &from, port, to).await
+        })
+    }
+
+    fn resolve(&self, from: &Uid, name: &str) -> Resolving {
+        let plane = self.data_plane();
+        let from = from.clone();
+        let name = name.to_owned();
+        Box::pin(async move {
+            let plane = plane?;
+            dialer::resolve(&plane, &from, &name).await
+        })
+    }
+}

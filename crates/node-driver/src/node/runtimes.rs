@@ -1,0 +1,344 @@
+//! Combines the runtimes of a node. Each command goes to its pod's runtime, and the reports of both
+//! are merged.
+//!
+//! The agent (`coracle-node`) chooses the runtime of each sandbox and container. This module
+//! remembers the choice, and `guests.rs` puts WebAssembly into Docker's sandboxes. This module also
+//! looks up an image's runtime in the stores. If both stores have the name, the WebAssembly store
+//! wins.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use coracle_api::Uid;
+use coracle_base::Timestamp;
+use coracle_runtime::{
+    ByteStream, Connecting, ConnectingHttp, ContainerId, Destination, FindingLogins, ImageError,
+    KeyValueAnswering, KeyValueCall, LogStream, OpenPort, Opening, PullId, PullPolicy, Resolving,
+    Responder, Runtime, RuntimeCommand, RuntimeEvent, RuntimeHost, RuntimeKind, Serving,
+    SessionSpec, StreamSpec, Usage,
+};
+use coracle_runtime_docker::DockerRuntime;
+use coracle_runtime_wasm::WasmRuntime;
+use tokio::runtime::Handle;
+
+use super::guests::Guests;
+
+/// The state needed to merge the reports of a node's runtimes.
+#[derive(Debug)]
+pub struct Known {
+    /// Which runtime made a pod's sandbox, from its creation to its removal.
+    pods: Mutex<BTreeMap<Uid, RuntimeKind>>,
+    /// The last measurement of each.
+    usage: Mutex<BTreeMap<RuntimeKind, BTreeMap<String, Usage>>>,
+    /// Pulls of images that may be for either, which the WebAssembly runtime was asked for first;
+    /// Docker is asked with these next.
+    either: Mutex<BTreeMap<PullId, RuntimeCommand>>,
+    /// The WebAssembly runtime's errors for the pulls that Docker now tries.
+    refused: Mutex<BTreeMap<PullId, String>>,
+    /// The guests in Docker's sandboxes.
+    guests: Arc<Guests>,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Known {
+    fn pods(&self) -> MutexGuard<'_, BTreeMap<Uid, RuntimeKind>> {
+        self.pods.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Nothing yet. To be made in the async runtime that serves sockets.
+    pub fn new(host: Arc<dyn RuntimeHost>) -> Self {
+        Self {
+            pods: Mutex::default(),
+            usage: Mutex::default(),
+            either: Mutex::default(),
+            refused: Mutex::default(),
+            guests: Arc::new(Guests::new(host)),
+        }
+    }
+
+    /// Asks Docker for an image that the WebAssembly runtime could not have; whether there is one
+    /// to ask.
+    fn ask_docker(&self, pull: PullId, why: &ImageError) -> bool {
+        let command = lock(&self.either).remove(&pull);
+        let (Some(command), Some((_, docker))) = (command, self.guests.runtimes()) else {
+            return false;
+        };
+        let why = match why {
+            ImageError::Pull(why) => why.clone(),
+            ImageError::OtherKind(RuntimeKind::Container, _) => String::new(),
+            _ => return false,
+        };
+        lock(&self.refused).insert(pull, why);
+        docker.command(command);
+        true
+    }
+
+    /// The runtime of a pod. An unknown pod goes to the runtime where a lookup is free.
+    fn of(&self, pod: &Uid) -> RuntimeKind {
+        self.pods().get(pod).copied().unwrap_or(RuntimeKind::Wasm)
+    }
+}
+
+/// The host of one of the runtimes.
+#[derive(Debug)]
+pub struct Part {
+    pub runtime: RuntimeKind,
+    pub host: Arc<dyn RuntimeHost>,
+    pub known: Arc<Known>,
+}
+
+impl RuntimeHost for Part {
+    fn event(&self, event: RuntimeEvent) {
+        let told = match self.runtime {
+            RuntimeKind::Container => Some(self.known.guests.told_by_docker(event)),
+            RuntimeKind::Wasm | RuntimeKind::Function => self.known.guests.told_by_wasm(event),
+        };
+        let Some(mut event) = told else { return };
+        match &mut event {
+            RuntimeEvent::Existing(existing) => {
+                self.known.pods().extend(
+                    existing
+                        .iter()
+                        .map(|found| (found.id.pod.clone(), found.runtime)),
+                );
+            }
+            RuntimeEvent::SandboxRemoved { pod } => _ = self.known.pods().remove(pod),
+            RuntimeEvent::Stats(usage) => {
+                let mut all = self
+                    .known
+                    .usage
+                    .lock()
+                    .unwrap_or_else(PoisonError::into_inner);
+                all.insert(self.runtime, std::mem::take(usage));
+                usage.extend(
+                    all.values()
+                        .flatten()
+                        .map(|(id, usage)| (id.clone(), usage.clone())),
+                );
+            }
+            RuntimeEvent::ImageReady { pull, result, .. } if self.runtime == RuntimeKind::Wasm => {
+                match result {
+                    Err(why) if self.known.ask_docker(*pull, why) => return,
+                    _ => _ = lock(&self.known.either).remove(pull),
+                }
+            }
+            RuntimeEvent::ImageReady { pull, result, .. } => {
+                let before = lock(&self.known.refused)
+                    .remove(pull)
+                    .filter(|why| !why.is_empty());
+                if let (Some(before), Err(ImageError::Pull(why))) = (before, result) {
+                    *why = format!("{why}; as WebAssembly: {before}");
+                }
+            }
+            _ => {}
+        }
+        self.host.event(event);
+    }
+
+    fn log(&self, container: &ContainerId, stream: LogStream, bytes: &[u8]) {
+        self.host.log(container, stream, bytes);
+    }
+
+    fn log_at(&self, container: &ContainerId, stream: LogStream, at: Timestamp, bytes: &[u8]) {
+        self.host.log_at(container, stream, at, bytes);
+    }
+
+    fn logged_until(&self, container: &ContainerId, stream: LogStream) -> Option<Timestamp> {
+        self.host.logged_until(container, stream)
+    }
+
+    fn connect(&self, from: &Uid, to: Destination) -> Connecting {
+        self.host.connect(from, to)
+    }
+
+    fn connect_http(&self, from: &Uid, to: Destination, is_tls: bool) -> ConnectingHttp {
+        self.host.connect_http(from, to, is_tls)
+    }
+
+    fn logins(&self, image: &str) -> FindingLogins {
+        self.host.logins(image)
+    }
+
+    fn key_value(&self, from: &Uid, bucket: &str, call: KeyValueCall) -> KeyValueAnswering {
+        self.host.key_value(from, bucket, call)
+    }
+
+    fn check_imports(&self, pod: &Uid, interfaces: &[String]) -> Result<(), String> {
+        self.host.check_imports(pod, interfaces)
+    }
+
+    fn datagrams(&self, from: &Uid, port: u16, to: SocketAddr) -> Connecting {
+        self.host.datagrams(from, port, to)
+    }
+
+    fn resolve(&self, from: &Uid, name: &str) -> Resolving {
+        self.host.resolve(from, name)
+    }
+
+    fn open_port(&self, pod: &Uid, at: SocketAddr, datagrams: bool) -> std::io::Result<OpenPort> {
+        self.known.guests.open_port(pod, at, datagrams)
+    }
+
+    fn network_lost(&self, pod: &Uid) {
+        self.known.guests.network_lost(pod);
+    }
+}
+
+/// WebAssembly and containers, side by side.
+#[derive(Debug)]
+pub struct Runtimes {
+    wasm: Arc<WasmRuntime>,
+    docker: Arc<DockerRuntime>,
+    known: Arc<Known>,
+}
+
+impl Runtimes {
+    pub fn new(wasm: Arc<WasmRuntime>, docker: Arc<DockerRuntime>, known: Arc<Known>) -> Self {
+        known.guests.begin(&wasm, &docker);
+        Self {
+            wasm,
+            docker,
+            known,
+        }
+    }
+
+    fn runtime(&self, kind: RuntimeKind) -> &dyn Runtime {
+        match kind {
+            RuntimeKind::Container => &*self.docker,
+            // Only a checkpoint of a host that has lost its functions leads a function here.
+            RuntimeKind::Wasm | RuntimeKind::Function => &*self.wasm,
+        }
+    }
+
+    fn of_pod(&self, pod: &Uid) -> &dyn Runtime {
+        self.runtime(self.known.of(pod))
+    }
+
+    /// Gets an image whose runtime is unknown: checks both stores, then asks each runtime to pull
+    /// it.
+    fn pull(&self, pull: PullId, image: String, policy: PullPolicy, command: RuntimeCommand) {
+        let wasm = Arc::clone(&self.wasm);
+        let docker = Arc::clone(&self.docker);
+        let known = Arc::clone(&self.known);
+        let Ok(handle) = Handle::try_current() else {
+            return wasm.command(command);
+        };
+        handle.spawn(async move {
+            let name = image.clone();
+            let looking = Arc::clone(&wasm);
+            let is_wasm = tokio::task::spawn_blocking(move || looking.has(&name))
+                .await
+                .unwrap_or(false);
+            if is_wasm {
+                return wasm.command(command);
+            }
+            if docker.give_present(pull, &image, policy).await {
+                return;
+            }
+            lock(&known.either).insert(pull, command.clone());
+            wasm.command(command);
+        });
+    }
+}
+
+impl Runtime for Runtimes {
+    fn command(&self, command: RuntimeCommand) {
+        let Some(command) = self.known.guests.take(command) else {
+            return;
+        };
+        let runtime = match &command {
+            RuntimeCommand::Stats => {
+                self.wasm.command(command.clone());
+                return self.docker.command(command);
+            }
+            RuntimeCommand::PullImage {
+                pull,
+                image,
+                policy,
+                runtime: None,
+                ..
+            } => {
+                return self.pull(*pull, image.clone(), *policy, command.clone());
+            }
+            // Image collection covers only the node's own store, because Docker's has other users.
+            RuntimeCommand::ListImages
+            | RuntimeCommand::RemoveImage(_)
+            | RuntimeCommand::MeasureClaims { .. } => &*self.wasm,
+            RuntimeCommand::PullImage {
+                runtime: Some(runtime),
+                ..
+            } => self.runtime(*runtime),
+            // A Wasm container ends with the process that ran it: only the Engine has some from
+            // before.
+            RuntimeCommand::ListExisting => &*self.docker,
+            RuntimeCommand::CreateSandbox(sandbox) => {
+                self.known
+                    .pods()
+                    .insert(sandbox.pod.clone(), sandbox.runtime);
+                if sandbox.runtime == RuntimeKind::Container {
+                    self.known.guests.sandbox(sandbox);
+                }
+                self.runtime(sandbox.runtime)
+            }
+            RuntimeCommand::RemoveSandbox(pod)
+            | RuntimeCommand::MeasureStorage(pod)
+            | RuntimeCommand::WriteVolume { pod, .. } => self.of_pod(pod),
+            RuntimeCommand::CreateContainer(spec) => self.of_pod(&spec.id.pod),
+            RuntimeCommand::StartContainer(id)
+            | RuntimeCommand::ResizeContainer(id, _)
+            | RuntimeCommand::StopContainer(id)
+            | RuntimeCommand::KillContainer(id)
+            | RuntimeCommand::RemoveContainer(id) => self.of_pod(&id.pod),
+            RuntimeCommand::Probe { container, .. } => self.of_pod(&container.pod),
+        };
+        runtime.command(command);
+    }
+
+    fn open(&self, spec: StreamSpec) -> Connecting {
+        let (StreamSpec::Port { pod, .. } | StreamSpec::Datagrams { pod, .. }) = &spec;
+        if !self.known.guests.are_in(pod) {
+            return self.of_pod(pod).open(spec);
+        }
+        let guest = self.wasm.open(spec.clone());
+        let docker = Arc::clone(&self.docker);
+        Box::pin(async move {
+            match guest.await {
+                Ok(guest) => Ok(guest),
+                Err(_) => docker.open(spec).await,
+            }
+        })
+    }
+
+    fn serve(&self, spec: &StreamSpec, client: ByteStream) -> Result<Serving, ByteStream> {
+        let (StreamSpec::Port { pod, .. } | StreamSpec::Datagrams { pod, .. }) = spec;
+        if self.known.guests.are_in(pod) {
+            self.wasm.serve(spec, client)
+        } else {
+            self.of_pod(pod).serve(spec, client)
+        }
+    }
+
+    fn responder(&self, spec: &StreamSpec) -> Option<Responder> {
+        let (StreamSpec::Port { pod, .. } | StreamSpec::Datagrams { pod, .. }) = spec;
+        if self.known.guests.are_in(pod) {
+            self.wasm.responder(spec)
+        } else {
+            self.of_pod(pod).responder(spec)
+        }
+    }
+
+    fn session(&self, spec: SessionSpec) -> Opening {
+        if self.known.guests.has(&spec.pod, &spec.container) {
+            return self.wasm.session(spec);
+        }
+        self.of_pod(&spec.pod).session(spec)
+    }
+
+    fn shutdown(&self) -> std::pin::Pin<Box<dyn Future<Output = ()> + Send + '_>> {
+        self.docker.shutdown()
+    }
+}

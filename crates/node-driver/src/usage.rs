@@ -1,0 +1,278 @@
+//! The resource usage of this process's nodes: the last two readings of each, and the rates between
+//! them. It measures the machine, and decides nothing.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use coracle_apiserver::{ContainerRates, NodeUsage, Rates};
+use coracle_base::Now;
+use coracle_node::Heartbeat;
+use coracle_os::machine;
+use coracle_runtime::Usage;
+
+pub mod pages;
+
+/// The readings of all nodes.
+#[derive(Debug, Default)]
+pub struct Book {
+    nodes: Mutex<BTreeMap<String, Readings>>,
+}
+
+/// A node's.
+#[derive(Debug)]
+struct Readings {
+    /// When the next reading of its containers was asked for.
+    asked: Now,
+    last: Option<Reading>,
+    rates: Option<NodeUsage>,
+}
+
+#[derive(Clone, Debug)]
+struct Reading {
+    at: Now,
+    machine: Option<Usage>,
+    containers: BTreeMap<String, Usage>,
+    /// For each pod with a running container, the nanoseconds of its ended ones. Prometheus takes a
+    /// falling sum for a new start.
+    ended: BTreeMap<String, u64>,
+}
+
+impl Reading {
+    /// The value of `ended` for the next reading.
+    fn ended_before(&self, next: &BTreeMap<String, Usage>) -> BTreeMap<String, u64> {
+        let mut ended = self.ended.clone();
+        for (id, usage) in self
+            .containers
+            .iter()
+            .filter(|(id, _)| !next.contains_key(*id))
+        {
+            let sum = ended
+                .entry(pod_and_name(id).unwrap_or_default().0.to_owned())
+                .or_default();
+            *sum = sum.saturating_add(usage.cpu_nanos);
+        }
+        ended.retain(|pod, _| {
+            next.range(pod.clone()..)
+                .next()
+                .is_some_and(|(id, _)| id.starts_with(pod))
+        });
+        ended
+    }
+}
+
+impl Book {
+    fn nodes(&self) -> MutexGuard<'_, BTreeMap<String, Readings>> {
+        self.nodes.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Records a heartbeat, which carries the container usage as of the previous heartbeat. The
+    /// node's usage is `machine` if given, and otherwise the sum of its containers.
+    pub(crate) fn record(
+        &self,
+        node: &str,
+        now: Now,
+        heartbeat: &Heartbeat,
+        machine: Option<Usage>,
+    ) {
+        let mut nodes = self.nodes();
+        let Some(readings) = nodes.get_mut(node) else {
+            nodes.insert(
+                node.to_owned(),
+                Readings {
+                    asked: now,
+                    last: None,
+                    rates: None,
+                },
+            );
+            return;
+        };
+        let at = std::mem::replace(&mut readings.asked, now);
+        let ended = readings
+            .last
+            .as_ref()
+            .map(|last| last.ended_before(&heartbeat.usage))
+            .unwrap_or_default();
+        let reading = Reading {
+            at,
+            machine,
+            containers: heartbeat.usage.clone(),
+            ended,
+        };
+        if let Some(last) = &readings.last {
+            readings.rates = rates(node, last, &reading).or(readings.rates.take());
+        }
+        readings.last = Some(reading);
+    }
+
+    /// Whether a node was measured before.
+    pub(crate) fn has(&self, node: &str) -> bool {
+        self.nodes().contains_key(node)
+    }
+
+    /// A node is gone.
+    pub(crate) fn forget(&self, node: &str) {
+        self.nodes().remove(node);
+    }
+
+    /// The usage of all nodes.
+    pub fn all(&self) -> Vec<NodeUsage> {
+        self.nodes()
+            .values()
+            .filter_map(|readings| readings.rates.clone())
+            .collect()
+    }
+}
+
+fn rates(node: &str, last: &Reading, now: &Reading) -> Option<NodeUsage> {
+    let window = now.at.mono.saturating_since(last.at.mono);
+    if window.is_zero() {
+        return None;
+    }
+    let between = |before: &Usage, after: &Usage| Rates {
+        cpu_nanos: a_second(after.cpu_nanos.saturating_sub(before.cpu_nanos), window),
+        memory_bytes: after.memory_bytes,
+    };
+    let containers: Vec<ContainerRates> = now
+        .containers
+        .iter()
+        .filter_map(|(id, after)| {
+            // A restarted container has another id, and counts from zero.
+            let (pod, name) = pod_and_name(id)?;
+            let rates = between(last.containers.get(id)?, after);
+            Some(ContainerRates {
+                pod: pod.into(),
+                name: name.to_owned(),
+                rates,
+            })
+        })
+        .collect();
+    let whole = match (&last.machine, &now.machine) {
+        (Some(before), Some(after)) => between(before, after),
+        _ => Rates {
+            cpu_nanos: containers
+                .iter()
+                .map(|container| container.rates.cpu_nanos)
+                .sum(),
+            memory_bytes: containers
+                .iter()
+                .map(|container| container.rates.memory_bytes)
+                .sum(),
+        },
+    };
+    Some(NodeUsage {
+        node: node.to_owned(),
+        at: now.at.wall,
+        window,
+        rates: whole,
+        containers,
+    })
+}
+
+/// The first two parts of `<pod>/<container>/<instance>`.
+fn pod_and_name(id: &str) -> Option<(&str, &str)> {
+    id.rsplit_once('/')?.0.rsplit_once('/')
+}
+
+fn a_second(nanos: u64, window: Duration) -> u64 {
+    let rate = u128::from(nanos) * 1_000_000_000 / window.as_nanos().max(1);
+    u64::try_from(rate).unwrap_or(u64::MAX)
+}
+
+/// The machine's CPU time, and its used memory without reclaimable pages. `None` if the system does
+/// not report them.
+pub(crate) fn machine() -> Option<Usage> {
+    let memory = machine::memory()?;
+    let memory_bytes = memory.capacity.saturating_sub(memory.available);
+    Some(Usage {
+        cpu_nanos: machine::cpu_nanos()?,
+        memory_bytes,
+        ..Usage::default()
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use coracle_base::{Instant, Timestamp};
+
+    use super::*;
+
+    fn at(seconds: u64) -> Now {
+        let passed = Duration::from_secs(seconds);
+        Now {
+            mono: Instant::ZERO + passed,
+            wall: Timestamp::EPOCH + passed,
+        }
+    }
+
+    fn using(containers: &[(&str, u64, u64)]) -> Heartbeat {
+        let usage = |&(id, cpu_nanos, memory_bytes): &(&str, u64, u64)| {
+            (
+                id.to_owned(),
+                Usage {
+                    cpu_nanos,
+                    memory_bytes,
+                    ..Usage::default()
+                },
+            )
+        };
+        Heartbeat {
+            usage: containers.iter().map(usage).collect(),
+        }
+    }
+
+    #[test]
+    fn a_pod_keeps_the_time_of_its_ended_containers_while_one_runs() {
+        let book = Book::default();
+        let ended_after = |containers: &[_]| {
+            book.record("n", at(0), &using(containers), None);
+            book.nodes()["n"]
+                .last
+                .as_ref()
+                .and_then(|last| last.ended.get("u").copied())
+        };
+        ended_after(&[]);
+        assert_eq!(ended_after(&[("u/web/0", 5, 0), ("u/side/0", 7, 0)]), None);
+        assert_eq!(ended_after(&[("u/web/0", 6, 0)]), Some(7));
+        assert_eq!(ended_after(&[("u/web/1", 1, 0)]), Some(13));
+        assert_eq!(ended_after(&[("v/web/0", 1, 0)]), None);
+    }
+
+    #[test]
+    fn rates_are_those_between_the_last_two_readings_of_the_same_instance() {
+        let book = Book::default();
+        book.record("n", at(0), &using(&[]), None);
+        book.record("n", at(10), &using(&[("u/web/0", 1_000_000_000, 5)]), None);
+        assert!(book.all().is_empty(), "one reading is no rate");
+        let both = [
+            ("u/web/0", 3_000_000_000, 7),
+            ("u/side/1", 9_000_000_000, 1),
+        ];
+        book.record("n", at(20), &using(&both), None);
+        let [usage] = &book.all()[..] else {
+            panic!("one node")
+        };
+        assert_eq!(
+            (usage.at, usage.window),
+            (at(10).wall, Duration::from_secs(10))
+        );
+        let rates = Rates {
+            cpu_nanos: 200_000_000,
+            memory_bytes: 7,
+        };
+        assert_eq!(
+            usage.containers,
+            [ContainerRates {
+                pod: "u".into(),
+                name: "web".into(),
+                rates
+            }]
+        );
+        assert_eq!(
+            usage.rates, rates,
+            "a node that is no machine uses what its containers use"
+        );
+        book.forget("n");
+        assert!(book.all().is_empty());
+    }
+}

@@ -1,0 +1,696 @@
+//! Separate connections for traffic that would delay the control connection: snapshots, requests
+//! for remote pods, connections to pods, calls of their exports, and status queries.
+//!
+//! The protocol is HTTP/1.1, so that requests pass unchanged. The receiver trusts the user that a
+//! full member names. A worker gets only connections to pods and to the API server, and the routes
+//! for workers.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::Body;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use coracle_api::{Status, UserInfo};
+use coracle_apiserver::NodeUsage;
+use coracle_network::carry::both_ways;
+use coracle_network::dialer::{PodPort, Protocol, WhileEnding};
+use coracle_network::{Ending, Unanswered};
+use coracle_raft::MemberId;
+use coracle_replica::replica::Replica;
+use coracle_replica::supervisor::Supervisor;
+use coracle_runtime::{ByteStream, OpenError};
+use futures_util::future::BoxFuture;
+use http::request::Parts;
+use http::{HeaderValue, Method, Request, Response, StatusCode, header};
+use http_body_util::{BodyExt as _, Limited};
+use hyper::body::Incoming as IncomingBody;
+use hyper::client::conn::http1::SendRequest;
+use hyper::upgrade::OnUpgrade;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
+use tokio_util::io::StreamReader;
+
+use super::credentials::BULK;
+use super::network::{Accepted, Network, late};
+use super::revocable::Revocable;
+use super::roster::Verdict;
+use super::snapshot::{PIECE_BYTES, StateId};
+use super::tunnel::Tunnel;
+use super::{MemberReport, SentSnapshot};
+use crate::worker;
+
+/// The header with the user of a forwarded request.
+pub const USER: &str = "coracle-user";
+/// How long the head of a request may take, and an answer that needs no pod.
+pub const HEAD_WAIT: Duration = Duration::from_secs(10);
+const ANSWER_WAIT: Duration = Duration::from_secs(30);
+/// How often a state is begun again where its connection broke.
+const TRIES: u32 = 10;
+const RETRY: Duration = Duration::from_millis(500);
+/// Bodies of the own routes, other than pieces.
+pub const BODY_BYTES_MAX: usize = 1 << 20;
+/// The largest usage report of a member. 10,000 containers take less than 2 MiB.
+const USAGE_BYTES_MAX: usize = 8 << 20;
+/// The largest answer to a call. The answering member applies a lower bound.
+const REPLY_BYTES_MAX: usize = 4 << 20;
+/// The longest version that a member reports.
+const VERSION_CHARS_MAX: usize = 40;
+/// The protocol that a connection to a pod turns into: [`tunnel`].
+pub const PASSAGE: &str = "coracle-passage";
+
+/// The user of a forwarded request.
+#[derive(Deserialize, Serialize)]
+struct PassedUser {
+    name: String,
+    uid: String,
+    groups: Vec<String>,
+    extra: std::collections::BTreeMap<String, Vec<String>>,
+}
+
+/// A piece of a snapshot, or a query for the number of bytes received.
+#[derive(Debug, Deserialize, Serialize)]
+pub struct Piece {
+    pub state: StateId,
+    pub offset: u64,
+}
+
+/// The end of a state.
+#[derive(Debug, Deserialize, Serialize)]
+pub struct Complete {
+    pub state: StateId,
+    /// The message for Raft, in base64.
+    pub message: String,
+}
+
+/// A port of a pod.
+#[derive(Debug, Deserialize, Serialize)]
+pub struct Dial {
+    pub node: String,
+    pub pod: String,
+    pub port: u16,
+    pub protocol: Protocol,
+    pub while_ending: WhileEnding,
+    /// The client's address, as the pod sees it.
+    pub from: Option<SocketAddr>,
+}
+
+impl Network {
+    /// A connection for one request after another.
+    pub async fn bulk(&self, to: MemberId) -> io::Result<SendRequest<Body>> {
+        let stream = Revocable::new(self.connect(to, BULK).await?, to, &self.roster);
+        let (sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
+            .await
+            .map_err(io::Error::other)?;
+        self.runtime.spawn(connection.with_upgrades());
+        Ok(sender)
+    }
+
+    /// A member's Raft status; `None` when it does not answer.
+    pub(super) async fn report(&self, to: MemberId) -> Option<MemberReport> {
+        if self.is_silent(to) {
+            return None;
+        }
+        let asked = async {
+            let mut sender = self.bulk(to).await.ok()?;
+            let response = sender
+                .send_request(request(Method::GET, "/status", Body::empty()))
+                .await
+                .ok()?;
+            let bytes = whole(response.into_body()).await.ok()?;
+            serde_json::from_slice::<MemberReport>(&bytes).ok()
+        };
+        let mut report = timeout(super::STATUS_WAIT, asked).await.ok()??;
+        // Commands print the version, and decide by the status.
+        report.version = report
+            .version
+            .chars()
+            .filter(char::is_ascii_graphic)
+            .take(VERSION_CHARS_MAX)
+            .collect();
+        report.status = report.status.filter(|_| self.roster.is_full(to));
+        Some(report)
+    }
+
+    /// Asks a reachable member for the addresses of other members. Empty if it does not answer.
+    pub(super) async fn whereabouts(
+        &self,
+        at: MemberId,
+        of: &[MemberId],
+    ) -> Vec<(MemberId, Vec<String>)> {
+        let asked = async {
+            let body = Body::from(serde_json::to_vec(of).unwrap_or_default());
+            let mut sender = self.bulk(at).await?;
+            answered(&mut sender, request(Method::POST, "/whereabouts", body)).await
+        };
+        let told: Vec<(MemberId, Vec<String>)> = timeout(super::STATUS_WAIT, asked)
+            .await
+            .ok()
+            .and_then(io::Result::ok)
+            .unwrap_or_default();
+        told.into_iter()
+            .filter(|(member, _)| of.contains(member))
+            .collect()
+    }
+
+    /// The usage of a member's nodes. Empty if it does not answer.
+    pub(super) async fn usage(&self, of: MemberId) -> Vec<NodeUsage> {
+        if self.is_silent(of) {
+            return Vec::new();
+        }
+        let mut usages: Vec<NodeUsage> = self.measured(of, "/usage").await.unwrap_or_default();
+        usages.retain(|usage| self.roster.is_full(of) || usage.node == self.roster.name(of));
+        usages
+    }
+
+    /// A member's measurements at a path; `None` when it does not answer.
+    pub(super) async fn measured<T: serde::de::DeserializeOwned>(
+        &self,
+        of: MemberId,
+        path: &'static str,
+    ) -> Option<T> {
+        let asked = async {
+            let mut sender = self.bulk(of).await.ok()?;
+            let response = sender
+                .send_request(request(Method::GET, path, Body::empty()))
+                .await
+                .ok()?;
+            let bytes = Limited::new(response.into_body(), USAGE_BYTES_MAX)
+                .collect()
+                .await
+                .ok()?
+                .to_bytes();
+            serde_json::from_slice(&bytes).ok()
+        };
+        timeout(super::STATUS_WAIT, asked).await.ok().flatten()
+    }
+
+    /// Sends a whole state, and begins again where a connection broke; false when it did not get
+    /// there.
+    pub(super) async fn send_state(&self, to: MemberId, snapshot: SentSnapshot) -> bool {
+        let mark = snapshot.mark;
+        let bytes = snapshot.state.clone();
+        let Ok(state) = tokio::task::spawn_blocking(move || StateId::of(mark, &bytes)).await else {
+            return false;
+        };
+        for attempt in 1..=TRIES {
+            match self.try_state(to, &state, &snapshot).await {
+                Ok(()) => return true,
+                Err(error) => {
+                    tracing::debug!(?to, attempt, %error, "cannot send a snapshot to another member");
+                    tokio::time::sleep(RETRY).await;
+                }
+            }
+        }
+        tracing::warn!(
+            ?to,
+            index = state.mark.index,
+            "cannot send a snapshot to another member"
+        );
+        false
+    }
+
+    async fn try_state(
+        &self,
+        to: MemberId,
+        state: &StateId,
+        snapshot: &SentSnapshot,
+    ) -> io::Result<()> {
+        let mut sender = self.bulk(to).await?;
+        let mut have = None;
+        loop {
+            let offset = have.unwrap_or(0);
+            let rest = usize::try_from(offset)
+                .unwrap_or(usize::MAX)
+                .min(snapshot.state.len());
+            let end = snapshot.state.len().min(rest + PIECE_BYTES);
+            // The first question brings nothing: some of it may be there.
+            let bytes = if have.is_some() {
+                snapshot.state.slice(rest..end)
+            } else {
+                Bytes::new()
+            };
+            let piece = serde_json::to_string(&Piece {
+                state: state.clone(),
+                offset,
+            })?;
+            let mut put = request(Method::PUT, "/state", Body::from(bytes));
+            put.headers_mut().insert(
+                "coracle-piece",
+                HeaderValue::from_str(&piece).map_err(io::Error::other)?,
+            );
+            let now: u64 = answered(&mut sender, put).await?;
+            if now >= state.total {
+                break;
+            }
+            if have.is_some() && now <= offset {
+                return Err(io::Error::other("the other member refused the snapshot"));
+            }
+            have = Some(now);
+        }
+        let complete = Complete {
+            state: state.clone(),
+            message: STANDARD.encode(snapshot.message.encode()),
+        };
+        let end = request(
+            Method::POST,
+            "/state",
+            Body::from(serde_json::to_vec(&complete)?),
+        );
+        answered(&mut sender, end).await
+    }
+
+    /// A connection to a port of a pod that a node of another member runs.
+    pub async fn dial(&self, to: MemberId, target: &PodPort) -> Result<ByteStream, OpenError> {
+        let PodPort {
+            node,
+            pod,
+            port,
+            protocol,
+            while_ending,
+            from,
+        } = target.clone();
+        let dial = Dial {
+            node,
+            pod: pod.to_string(),
+            port,
+            protocol,
+            while_ending,
+            from,
+        };
+        self.open(to, "/dial", serde_json::to_vec(&dial).unwrap_or_default())
+            .await
+    }
+
+    /// A connection of a worker's pod to the API server of a full member. The pod's TLS ends there.
+    pub async fn dial_api_server(&self) -> Result<ByteStream, OpenError> {
+        let member = self
+            .upstream()
+            .await
+            .map_err(|why| OpenError(format!("connection refused: {why}")))?;
+        self.open(member, worker::API, Vec::new()).await
+    }
+
+    /// The stream of this worker's objects from a full member.
+    pub(crate) async fn feed(
+        &self,
+        from: MemberId,
+        asked: Vec<u8>,
+    ) -> io::Result<impl tokio::io::AsyncRead + Unpin + use<>> {
+        let mut sender = self.bulk(from).await?;
+        let response = sender
+            .send_request(request(Method::POST, worker::FEED, asked.into()))
+            .await;
+        let (head, body) = response.map_err(io::Error::other)?.into_parts();
+        if !head.status.is_success() {
+            let refusal =
+                coracle_api::Response::text(head.status.as_u16(), whole(body).await?).failure();
+            return Err(io::Error::other(
+                refusal.map(|status| status.message).unwrap_or_default(),
+            ));
+        }
+        Ok(StreamReader::new(
+            Connected {
+                _sender: sender,
+                body,
+            }
+            .map_err(io::Error::other)
+            .into_data_stream(),
+        ))
+    }
+
+    /// Asks for a connection that turns into a [`tunnel`].
+    async fn open(&self, to: MemberId, path: &str, body: Vec<u8>) -> Result<ByteStream, OpenError> {
+        let failed = |error: &dyn std::fmt::Display| {
+            OpenError(format!(
+                "node {:?} is not reachable: {error}",
+                self.roster.name(to)
+            ))
+        };
+        let dialing = async {
+            let mut sender = self.bulk(to).await.map_err(|error| failed(&error))?;
+            let mut request = request(Method::POST, path, Body::from(body));
+            request
+                .headers_mut()
+                .insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
+            request
+                .headers_mut()
+                .insert(header::UPGRADE, HeaderValue::from_static(PASSAGE));
+            let mut response = sender
+                .send_request(request)
+                .await
+                .map_err(|error| failed(&error))?;
+            if response.status() != StatusCode::SWITCHING_PROTOCOLS {
+                let why = whole(response.into_body()).await.unwrap_or_default();
+                return Err(OpenError(String::from_utf8_lossy(&why).into_owned()));
+            }
+            let upgraded = hyper::upgrade::on(&mut response)
+                .await
+                .map_err(|error| failed(&error))?;
+            Ok::<ByteStream, _>(Box::pin(Tunnel::new(TokioIo::new(upgraded))))
+        };
+        timeout(ANSWER_WAIT, dialing)
+            .await
+            .map_err(|_| failed(&late()))?
+    }
+
+    /// Sends an encoded call, once. The pod's member bounds the call's time, so this waits for as
+    /// long as that member is heard.
+    pub async fn call(&self, to: MemberId, path: &str, call: Bytes) -> Result<Bytes, Unanswered> {
+        let not_sent = |error: &dyn std::fmt::Display| Unanswered::NotSent(error.to_string());
+        let lost = |error: &dyn std::fmt::Display| Unanswered::Lost(error.to_string());
+        if self.is_silent(to) {
+            return Err(not_sent(&"it does not answer"));
+        }
+        let mut idle = self.idle.take(to);
+        if let Some(sender) = &mut idle
+            && sender.ready().await.is_err()
+        {
+            idle = None;
+        }
+        let mut sender = match idle {
+            Some(sender) => sender,
+            None => self.bulk(to).await.map_err(|error| not_sent(&error))?,
+        };
+        let exchange = async {
+            let sent = sender
+                .try_send_request(request(Method::POST, path, Body::from(call)))
+                .await;
+            let response = sent.map_err(|mut error| match error.take_message() {
+                Some(_) => not_sent(&error.into_error()),
+                None => lost(&error.into_error()),
+            })?;
+            let code = response.status();
+            let reply = Limited::new(response.into_body(), REPLY_BYTES_MAX)
+                .collect()
+                .await
+                .map_err(|error| lost(&error))?;
+            // A member answers with another code only before it looks at the call.
+            if code.is_success() {
+                Ok(reply.to_bytes())
+            } else {
+                Err(not_sent(&String::from_utf8_lossy(&reply.to_bytes())))
+            }
+        };
+        let silence = async {
+            while !self.is_silent(to) {
+                tokio::time::sleep(RETRY).await;
+            }
+        };
+        let reply = tokio::select! {
+            biased;
+            reply = exchange => reply?,
+            () = silence => return Err(lost(&"it no longer answers")),
+        };
+        self.idle.keep(to, sender);
+        Ok(reply)
+    }
+
+    /// Has a member answer a request of a user as if it had come there. `place` is held as long as
+    /// a connection that switches protocols.
+    pub async fn pass_on(
+        &self,
+        to: MemberId,
+        user: &UserInfo,
+        parts: &mut Parts,
+        body: Body,
+        permit: impl Send + 'static,
+    ) -> Result<Response<Body>, Status> {
+        let unreachable = |error: &dyn std::fmt::Display| {
+            let message = format!(
+                "cannot reach the pod's node on {}: {error}",
+                self.roster.name(to)
+            );
+            Status::failure(502, Some(coracle_api::Reason::InternalError), message)
+        };
+        if self.is_silent(to) {
+            return Err(unreachable(&"it does not answer"));
+        }
+        let mut sender = self.bulk(to).await.map_err(|error| unreachable(&error))?;
+        let upgrade = parts.extensions.remove::<OnUpgrade>();
+        let mut request = Request::new(body);
+        *request.method_mut() = parts.method.clone();
+        let path = parts.uri.path_and_query().map_or("/", |path| path.as_str());
+        *request.uri_mut() = path
+            .parse()
+            .map_err(|_| Status::bad_request("the path is not valid"))?;
+        let is_trusted = self.roster.is_full(to);
+        *request.headers_mut() = if is_trusted {
+            parts.headers.clone()
+        } else {
+            of_stream(&parts.headers)
+        };
+        // This member has checked the credentials, and the body gets new framing.
+        for name in [
+            header::AUTHORIZATION,
+            header::CONTENT_LENGTH,
+            header::TRANSFER_ENCODING,
+        ] {
+            request.headers_mut().remove(name);
+        }
+        request
+            .headers_mut()
+            .insert(header::HOST, HeaderValue::from_static("kubernetes"));
+        // A worker sees no roles, and this member has authorized the request.
+        let authorized = UserInfo::admin("system:coracle:members");
+        request.headers_mut().insert(
+            USER,
+            passed_user(if is_trusted { user } else { &authorized })?,
+        );
+        let mut response = sender
+            .send_request(request)
+            .await
+            .map_err(|error| unreachable(&error))?;
+        if !is_trusted {
+            let kind = if response.status().is_success() {
+                "text/plain"
+            } else {
+                "application/json"
+            };
+            *response.headers_mut() = of_stream(response.headers());
+            response
+                .headers_mut()
+                .insert(header::CONTENT_TYPE, HeaderValue::from_static(kind));
+        }
+        if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+            let there = hyper::upgrade::on(&mut response);
+            if let Some(here) = upgrade {
+                let shutdown = self.shutdown.clone();
+                self.runtime.spawn(async move {
+                    let _permit = permit;
+                    let carried = async {
+                        if let (Ok(here), Ok(there)) = (here.await, there.await) {
+                            let _ = both_ways(TokioIo::new(here), TokioIo::new(there)).await;
+                        }
+                    };
+                    shutdown.run_until_cancelled(carried).await;
+                });
+            }
+            return Ok(response.map(|_| Body::empty()));
+        }
+        let (mut head, body) = response.into_parts();
+        // These headers describe the peer connection, not the client's.
+        for name in [header::CONNECTION, header::TRANSFER_ENCODING, header::DATE] {
+            head.headers.remove(name);
+        }
+        head.version = http::Version::default();
+        let connected = Connected {
+            _sender: sender,
+            body,
+        };
+        Ok(Response::from_parts(head, Body::new(connected)))
+    }
+}
+
+/// The headers that logs and sessions need. A worker reads no others of a client, and cannot
+/// redirect it or set its cookies.
+fn of_stream(headers: &http::HeaderMap) -> http::HeaderMap {
+    let is_needed = |name: &str| {
+        matches!(name, "connection" | "upgrade")
+            || name.starts_with("sec-websocket-")
+            || name.contains("-stream-protocol-version")
+    };
+    headers
+        .iter()
+        .filter(|(name, _)| is_needed(name.as_str()))
+        .map(|(name, value)| (name.clone(), value.clone()))
+        .collect()
+}
+
+/// The body of an answer, and the connection that it comes over.
+struct Connected {
+    _sender: SendRequest<Body>,
+    body: IncomingBody,
+}
+
+impl http_body::Body for Connected {
+    type Data = Bytes;
+    type Error = hyper::Error;
+
+    fn poll_frame(
+        mut self: std::pin::Pin<&mut Self>,
+        context: &mut std::task::Context<'_>,
+    ) -> std::task::Poll<Option<Result<http_body::Frame<Bytes>, hyper::Error>>> {
+        std::pin::Pin::new(&mut self.body).poll_frame(context)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> http_body::SizeHint {
+        self.body.size_hint()
+    }
+}
+
+pub fn request(method: Method, path: &str, body: Body) -> Request<Body> {
+    let mut request = Request::new(body);
+    *request.method_mut() = method;
+    *request.uri_mut() = path.parse().unwrap_or_default();
+    request
+        .headers_mut()
+        .insert(header::HOST, HeaderValue::from_static("member"));
+    request
+}
+
+/// The value that a request is answered with.
+async fn answered<T: serde::de::DeserializeOwned>(
+    sender: &mut SendRequest<Body>,
+    request: Request<Body>,
+) -> io::Result<T> {
+    let asked = async {
+        sender.ready().await.map_err(io::Error::other)?;
+        let response = sender
+            .send_request(request)
+            .await
+            .map_err(io::Error::other)?;
+        let code = response.status();
+        let bytes = whole(response.into_body()).await?;
+        if !code.is_success() {
+            return Err(io::Error::other(format!(
+                "{code}: {}",
+                String::from_utf8_lossy(&bytes)
+            )));
+        }
+        serde_json::from_slice(&bytes).map_err(io::Error::from)
+    };
+    timeout(ANSWER_WAIT, asked).await.map_err(|_| late())?
+}
+
+/// A short body.
+async fn whole(body: IncomingBody) -> io::Result<Bytes> {
+    Ok(Limited::new(body, BODY_BYTES_MAX)
+        .collect()
+        .await
+        .map_err(io::Error::other)?
+        .to_bytes())
+}
+
+fn passed_user(user: &UserInfo) -> Result<HeaderValue, Status> {
+    let UserInfo {
+        name,
+        uid,
+        groups,
+        extra,
+    } = user.clone();
+    let text = serde_json::to_vec(&PassedUser {
+        name,
+        uid,
+        groups,
+        extra,
+    })
+    .unwrap_or_default();
+    HeaderValue::from_str(&STANDARD.encode(text))
+        .map_err(|error| Status::internal(error.to_string()))
+}
+
+/// Decodes the header [`USER`]. `None` if it is malformed.
+pub fn user_of(value: &HeaderValue) -> Option<UserInfo> {
+    let text = STANDARD.decode(value.as_bytes()).ok()?;
+    let PassedUser {
+        name,
+        uid,
+        groups,
+        extra,
+    } = serde_json::from_slice(&text).ok()?;
+    Some(UserInfo {
+        name,
+        uid,
+        groups,
+        extra,
+    })
+}
+
+/// Answers a member with this key, until its connection ends or it is removed.
+pub(super) async fn serve(
+    network: &Arc<Network>,
+    (from, identity): (MemberId, String),
+    stream: Accepted,
+) {
+    let stream = Revocable::new(stream, from, &network.roster);
+    let service = hyper::service::service_fn(|request: Request<IncomingBody>| {
+        let network = Arc::clone(network);
+        let verdict = network.roster.verdict(from, &identity);
+        async move {
+            let answered = match verdict {
+                Verdict::Known => match network.server() {
+                    Some(server) => server.answer(&network, from, request.map(Body::new)).await,
+                    None => Err((StatusCode::SERVICE_UNAVAILABLE, "it is starting".to_owned())),
+                },
+                _ => Err((
+                    StatusCode::FORBIDDEN,
+                    "the caller was removed from the cluster".to_owned(),
+                )),
+            };
+            let answered = answered.unwrap_or_else(|(code, why)| text(code, why));
+            Ok::<_, std::convert::Infallible>(answered.map(Ending::new))
+        }
+    });
+    let connection = hyper::server::conn::http1::Builder::new()
+        .timer(TokioTimer::new())
+        .header_read_timeout(HEAD_WAIT)
+        .serve_connection(TokioIo::new(stream), service)
+        .with_upgrades();
+    let ending = async {
+        match network.server() {
+            Some(server) => server.replica().shutdown.clone().cancelled_owned().await,
+            None => std::future::pending().await,
+        }
+    };
+    tokio::select! {
+        ended = connection => if let Err(error) = ended {
+            tracing::debug!(member = from.0, %error, "a connection of another member ended");
+        },
+        () = ending => {}
+    }
+}
+
+/// The response to another member, or the status code and the text of a refusal.
+pub type Answered = Result<Response<Body>, (StatusCode, String)>;
+
+/// The member behind a [`Network`], which receives what other members send.
+pub trait PeerHandler: std::fmt::Debug + Send + Sync {
+    /// The replica whose control loop receives the messages of control connections.
+    fn replica(&self) -> &Replica;
+
+    /// Stops the member when the task of a connection panics.
+    fn supervisor(&self) -> &Supervisor;
+
+    /// Answers a request on a bulk connection. `from` is authenticated, and may be a worker.
+    fn answer(
+        self: Arc<Self>,
+        network: &Arc<Network>,
+        from: MemberId,
+        request: Request<Body>,
+    ) -> BoxFuture<'_, Answered>;
+}
+
+fn text(code: StatusCode, text: String) -> Response<Body> {
+    let mut response = Response::new(Body::from(text));
+    *response.status_mut() = code;
+    response
+}

@@ -1,0 +1,248 @@
+//! The credentials between members: certificates of the peers' authority, which is separate from
+//! the users'.
+//!
+//! A certificate says an id; whether that id is a member, and has that key, the roster says.
+
+use std::fmt;
+use std::sync::Arc;
+
+use coracle_credentials::tls::{self, Authority, provider};
+use coracle_disk::DataDirectory;
+use coracle_raft::MemberId;
+use coracle_replica::member_file::WorkerCertificates;
+use coracle_replica::{Error, ErrorKind};
+use rcgen::{CertificateParams, ExtendedKeyUsagePurpose, KeyPair, PublicKeyData, SanType};
+use rustls::CipherSuite;
+use rustls::crypto::CryptoProvider;
+use rustls::pki_types::{CertificateDer, ServerName};
+use rustls::server::{ClientHello, WebPkiClientVerifier};
+use rustls::sign::SingleCertAndKey;
+
+/// The protocols between members: for Raft's messages, for requests, and for a connection that
+/// carries one of the others.
+pub const CONTROL: &[u8] = b"coracle-control/1";
+pub(crate) const BULK: &[u8] = b"coracle-bulk/1";
+pub(crate) const PATH: &[u8] = b"coracle-path/1";
+/// Where members have their names.
+const DOMAIN: &str = "members.coracle.internal";
+/// The days of a member's certificate. The roster revokes it, so an earlier end would only lock out
+/// a member whose clock is wrong.
+const DAYS: i64 = 200 * 365;
+
+/// A member's own credentials.
+pub struct Credentials {
+    id: MemberId,
+    key: KeyPair,
+    /// Whether the member lacks the key of the authority.
+    pub(super) is_worker: bool,
+    /// The configuration for inbound connections.
+    pub server: Arc<rustls::ServerConfig>,
+    control: Arc<rustls::ClientConfig>,
+    bulk: Arc<rustls::ClientConfig>,
+    path: Arc<rustls::ClientConfig>,
+}
+
+impl fmt::Debug for Credentials {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Credentials")
+            .field("id", &self.id)
+            .finish_non_exhaustive()
+    }
+}
+
+/// A private key of a member, kept in its directory; PEM.
+pub fn member_key(directory: &DataDirectory) -> Result<KeyPair, Error> {
+    let new = || tls::new_key().map(|key| key.serialize_pem());
+    KeyPair::from_pem(&directory.kept("member.key", new)?).map_err(Error::certificate)
+}
+
+/// A key's fingerprint in the member list.
+pub fn identity(key: &impl PublicKeyData) -> String {
+    tls::fingerprint(&key.subject_public_key_info())
+}
+
+impl Credentials {
+    /// The credentials of a member with this key, signed by the peers' authority.
+    pub fn new(id: MemberId, authority: &Authority, key: KeyPair) -> Result<Self, Error> {
+        Self::showing(&sign(id, authority, &key)?, id, authority, key)
+    }
+
+    /// The credentials of a worker, which cannot sign its own certificate.
+    pub fn of_worker(
+        id: MemberId,
+        certificates: &WorkerCertificates,
+        key: KeyPair,
+    ) -> Result<Self, Error> {
+        Self::showing(
+            &certificates.own,
+            id,
+            &Authority::without_key(certificates.peer_authority.clone()),
+            key,
+        )
+    }
+
+    fn showing(
+        certificate: &str,
+        id: MemberId,
+        authority: &Authority,
+        key: KeyPair,
+    ) -> Result<Self, Error> {
+        let shown = Arc::new(SingleCertAndKey::from(tls::certified(certificate, &key)?));
+        let roots = authority.roots()?;
+        let verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), provider())
+            .build()
+            .map_err(|e| Error::tls(&e))?;
+        let mut server = rustls::ServerConfig::builder_with_provider(tls::server_provider())
+            .with_protocol_versions(&[&rustls::version::TLS13])
+            .map_err(|e| Error::tls(&e))?
+            .with_client_cert_verifier(verifier)
+            .with_cert_resolver(Arc::<SingleCertAndKey>::clone(&shown));
+        server.alpn_protocols = vec![CONTROL.to_vec(), BULK.to_vec(), PATH.to_vec()];
+        let client = |protocol: &[u8]| {
+            let mut client = rustls::ClientConfig::builder_with_provider(fastest_first())
+                .with_protocol_versions(&[&rustls::version::TLS13])
+                .map_err(|e| Error::tls(&e))?
+                .with_root_certificates(Arc::clone(&roots))
+                .with_client_cert_resolver(Arc::<SingleCertAndKey>::clone(&shown));
+            client.alpn_protocols = vec![protocol.to_vec()];
+            Ok::<_, Error>(Arc::new(client))
+        };
+        let control = client(CONTROL)?;
+        let bulk = client(BULK)?;
+        let path = client(PATH)?;
+        Ok(Self {
+            id,
+            key,
+            is_worker: authority.key.is_empty(),
+            server: Arc::new(server),
+            control,
+            bulk,
+            path,
+        })
+    }
+
+    /// This member's fingerprint in the member list.
+    pub fn identity(&self) -> String {
+        identity(&self.key)
+    }
+
+    /// For a connection to another member.
+    pub(crate) fn client(&self, protocol: &[u8]) -> Arc<rustls::ClientConfig> {
+        Arc::clone(match protocol {
+            CONTROL => &self.control,
+            PATH => &self.path,
+            _ => &self.bulk,
+        })
+    }
+}
+
+/// The crypto provider with AES-128-GCM first, which every peer has (RFC 8446, section 9.1). With
+/// hardware AES, bulk transfers take a fifth less time than with AES-256. The server takes the
+/// first cipher.
+fn fastest_first() -> Arc<CryptoProvider> {
+    let mut provider = CryptoProvider::clone(&provider());
+    provider
+        .cipher_suites
+        .sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
+    Arc::new(provider)
+}
+
+/// Whether the client asks for a peer protocol.
+pub fn is_peer(hello: &ClientHello<'_>) -> bool {
+    hello
+        .alpn()
+        .is_some_and(|mut protocols| protocols.any(|protocol| protocol.starts_with(b"coracle-")))
+}
+
+/// The name that a member's certificate has.
+pub(crate) fn server_name(id: MemberId) -> Result<ServerName<'static>, Error> {
+    ServerName::try_from(dns_name(id)).map_err(|e| Error::tls(&e))
+}
+
+/// The member id and key fingerprint of a verified certificate.
+pub(crate) fn peer_of(certificates: Option<&[CertificateDer<'_>]>) -> Option<(MemberId, String)> {
+    let certificate = certificates?.first()?;
+    let identity = tls::fingerprint_of(certificate)?;
+    let (_, parsed) = x509_parser::parse_x509_certificate(certificate).ok()?;
+    let name = parsed.subject().iter_common_name().next()?.as_str().ok()?;
+    let id = name
+        .strip_suffix(DOMAIN)?
+        .strip_suffix('.')?
+        .strip_prefix("member-")?
+        .parse()
+        .ok()?;
+    Some((MemberId(id), identity))
+}
+
+fn dns_name(id: MemberId) -> String {
+    format!("member-{}.{DOMAIN}", id.0)
+}
+
+/// The certificate of a member with this key, PEM.
+pub fn sign(
+    id: MemberId,
+    authority: &Authority,
+    key: &impl PublicKeyData,
+) -> Result<String, Error> {
+    let name = dns_name(id);
+    let mut params = CertificateParams::default();
+    params.distinguished_name = tls::name(&name, None);
+    params.extended_key_usages = vec![
+        ExtendedKeyUsagePurpose::ServerAuth,
+        ExtendedKeyUsagePurpose::ClientAuth,
+    ];
+    let alternative = name.as_str().try_into().map_err(Error::certificate)?;
+    params.subject_alt_names.push(SanType::DnsName(alternative));
+    if id.0 == 0 {
+        return Err(Error::new(ErrorKind::Certificate, "no member has the id 0"));
+    }
+    authority.sign(key, params, DAYS)
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio_rustls::{TlsAcceptor, TlsConnector};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn members_exchange_keys_by_x25519_in_one_round_trip() {
+        let authority = Authority::generate("coracle-peer-ca").unwrap();
+        let member = Credentials::new(MemberId(7), &authority, tls::new_key().unwrap()).unwrap();
+        let (near, far) = tokio::io::duplex(64 << 10);
+        let connecting =
+            TlsConnector::from(member.client(BULK)).connect(server_name(member.id).unwrap(), near);
+        let accepting = TlsAcceptor::from(member.server).accept(far);
+        let (_client, server) = tokio::try_join!(connecting, accepting).unwrap();
+        let (_, connection) = server.get_ref();
+        let group = connection.negotiated_key_exchange_group().unwrap();
+        assert_eq!(group.name(), rustls::NamedGroup::X25519);
+        assert_eq!(
+            connection.handshake_kind(),
+            Some(rustls::HandshakeKind::Full)
+        );
+    }
+
+    #[test]
+    fn a_members_certificate_says_its_id_and_key_and_passes_at_any_time_of_a_wrong_clock() {
+        use rustls::pki_types::UnixTime;
+
+        let authority = Authority::generate("coracle-peer-ca").unwrap();
+        let key = tls::new_key().unwrap();
+        let signed = tls::certified(&sign(MemberId(7), &authority, &key).unwrap(), &key).unwrap();
+        assert_eq!(
+            peer_of(Some(&signed.cert)),
+            Some((MemberId(7), identity(&key)))
+        );
+        let verifier =
+            WebPkiClientVerifier::builder_with_provider(authority.roots().unwrap(), provider());
+        let verifier = verifier.build().unwrap();
+        let now = UnixTime::now().as_secs();
+        for seconds in [60, now - 7_200, now + 400 * 86_400] {
+            let time = UnixTime::since_unix_epoch(std::time::Duration::from_secs(seconds));
+            verifier
+                .verify_client_cert(&signed.cert[0], &[], time)
+                .unwrap();
+        }
+    }
+}

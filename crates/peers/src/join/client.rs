@@ -1,0 +1,226 @@
+//! The joining machine's side.
+
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::Body;
+use coracle_credentials::identity::{Identity, certificate_in};
+use coracle_credentials::tls::{Authority, provider};
+use coracle_disk::{DataDirectory, Life};
+use coracle_replica::member_file::MemberFile;
+use coracle_replica::{Error, ErrorKind};
+use http::{Method, Request, header};
+use http_body_util::{BodyExt as _, Limited};
+use hyper_util::rt::TokioIo;
+use rustls::ClientConfig;
+use rustls::pki_types::ServerName;
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+use tokio_rustls::TlsConnector;
+
+use super::token::{JoinToken, ca_hash};
+use super::{Admission, Application, CA_PATH, Grant, JOIN_PATH};
+use crate::credentials::member_key;
+use crate::presence;
+
+/// How long the member that is asked may take.
+const CONNECT_WAIT: Duration = Duration::from_secs(7);
+const ANSWER_WAIT: Duration = Duration::from_mins(1);
+/// The longest answer: a list of a thousand members, and as many removed ones.
+const ANSWER_BYTES_MAX: usize = 4 << 20;
+/// A name in the certificate of every API server, at any address.
+const NAME: &str = "coracle";
+
+/// The options of a joining machine.
+#[derive(Clone, Debug)]
+pub struct JoinOptions {
+    /// `HOST:PORT` of any member.
+    pub address: String,
+    pub token: String,
+    pub worker: bool,
+}
+
+impl JoinOptions {
+    /// The address without the other parts of a URL.
+    pub fn host_and_port(&self) -> &str {
+        self.address
+            .trim_start_matches("https://")
+            .trim_end_matches('/')
+    }
+
+    fn parsed_token(&self) -> Result<JoinToken, Error> {
+        let what = "the join token is malformed: it must begin with C1, and contain \"::\" and a dot; copy the whole token";
+        JoinToken::parse(&self.token).ok_or_else(|| Error::new(ErrorKind::Join, what))
+    }
+
+    /// Whether the token is for the cluster that a directory has a member of. A member needs no
+    /// token to find the others again.
+    pub fn is_for(&self, directory: &DataDirectory, member: &MemberFile) -> Result<bool, Error> {
+        if self.token.is_empty() {
+            return Ok(true);
+        }
+        let token = self.parsed_token()?;
+        let of_worker = member
+            .worker
+            .as_ref()
+            .map(|certificates| certificates.authority.clone());
+        let mut hashes = Identity::certificates_of(directory)
+            .chain(of_worker)
+            .filter_map(|own| ca_hash(&own));
+        Ok(hashes.any(|own| own == token.ca))
+    }
+}
+
+/// Joins: when it returns, the directory is that of a member.
+pub async fn join(
+    options: &JoinOptions,
+    directory: &DataDirectory,
+    name: String,
+    listening: SocketAddr,
+) -> Result<MemberFile, Error> {
+    let token = options.parsed_token()?;
+    let address = options.host_and_port();
+    let authority = authority(address, &token).await?;
+    let request = rcgen::CertificateParams::default().serialize_request(&member_key(directory)?);
+    let application = Application {
+        credential: token.credential,
+        name,
+        addresses: presence::told_of(listening),
+        request: request
+            .and_then(|request| request.pem())
+            .map_err(Error::certificate)?,
+        worker: options.worker,
+    };
+    let body = serde_json::to_vec(&application).unwrap_or_default();
+    let builder =
+        ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
+    let trusted = builder
+        .map_err(|e| Error::tls(&e))?
+        .with_root_certificates(authority.roots()?)
+        .with_no_client_auth();
+    let answer = ask(address, trusted, Method::POST, JOIN_PATH, body).await?;
+    let damaged = |source| {
+        Error::new(ErrorKind::Join, format!("{address} sent an invalid answer")).because(source)
+    };
+    let Admission {
+        id,
+        name,
+        members,
+        grant,
+    } = serde_json::from_slice(&answer).map_err(damaged)?;
+    let (granting, worker) = match &grant {
+        Grant::Full(identity) => (certificate_in(identity), None),
+        Grant::Worker { certificates, .. } => (
+            Some(certificates.authority.as_str()),
+            Some(certificates.clone()),
+        ),
+    };
+    if granting != Some(authority.certificate.as_str()) {
+        return Err(Error::new(
+            ErrorKind::Join,
+            format!("{address} belongs to another cluster than the token"),
+        ));
+    }
+    let mut member_file = MemberFile::joined(id, name, members);
+    member_file.worker = worker;
+    member_file.write(directory)?;
+    coracle_disk::prepare(directory, id, Life::New)?;
+    // With it the directory is a member's.
+    match grant {
+        Grant::Full(identity) => Identity::restore(directory, &identity)?,
+        Grant::Worker { pod_range, .. } => drop(Identity::kept_in(directory, pod_range)?),
+    }
+    Ok(member_file)
+}
+
+/// The authority of the cluster, if it is the one that the token names. Nothing secret is sent to
+/// learn that.
+async fn authority(address: &str, token: &JoinToken) -> Result<Authority, Error> {
+    let unverified = coracle_outbound::TlsClient::unverified().config();
+    let certificate = ask(address, unverified, Method::GET, CA_PATH, Vec::new()).await?;
+    let certificate = String::from_utf8_lossy(&certificate).into_owned();
+    if ca_hash(&certificate).as_deref() == Some(token.ca.as_str()) {
+        return Ok(Authority::without_key(certificate));
+    }
+    let message = format!(
+        "{address} is not the token's cluster: its certificate authority differs, so the token was not sent"
+    );
+    Err(Error::new(ErrorKind::Join, message))
+}
+
+/// A request to a member, and its answer.
+async fn ask(
+    address: &str,
+    tls: ClientConfig,
+    method: Method,
+    path: &str,
+    body: Vec<u8>,
+) -> Result<Vec<u8>, Error> {
+    let unreachable = |source: &dyn std::fmt::Display| {
+        Error::new(
+            ErrorKind::Join,
+            format!("cannot reach the cluster at {address}: {source}"),
+        )
+    };
+    let connecting = timeout(CONNECT_WAIT, TcpStream::connect(address)).await;
+    let stream = connecting
+        .unwrap_or_else(|_| Err(io::Error::other("no answer in time")))
+        .map_err(|error| {
+            let from = presence::told_of((Ipv4Addr::UNSPECIFIED, 0).into());
+            let from = from
+                .first()
+                .and_then(|own| own.strip_suffix(":0"))
+                .unwrap_or("this machine, which has no network");
+            let advice =
+                "that machine must accept TCP connections at this port, or name another member";
+            Error::new(
+                ErrorKind::Join,
+                format!("cannot reach the cluster at {address} from {from}: {error}; {advice}"),
+            )
+        })?;
+    let name = ServerName::try_from(NAME).map_err(|e| Error::tls(&e))?;
+    let stream = timeout(
+        CONNECT_WAIT,
+        TlsConnector::from(Arc::new(tls)).connect(name, stream),
+    )
+    .await;
+    let stream = stream
+        .map_err(|_| unreachable(&"no answer in time"))?
+        .map_err(|error| unreachable(&error))?;
+    let asking = async {
+        let (mut sender, connection) =
+            hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
+        tokio::spawn(connection);
+        let mut request = Request::new(Body::from(body));
+        *request.method_mut() = method;
+        *request.uri_mut() = path.parse().unwrap_or_default();
+        request
+            .headers_mut()
+            .insert(header::HOST, header::HeaderValue::from_static(NAME));
+        sender.send_request(request).await
+    };
+    let response = timeout(ANSWER_WAIT, asking)
+        .await
+        .map_err(|_| unreachable(&"no answer in time"))?;
+    let response = response.map_err(|error| unreachable(&error))?;
+    let code = response.status();
+    let body = timeout(
+        ANSWER_WAIT,
+        Limited::new(response.into_body(), ANSWER_BYTES_MAX).collect(),
+    )
+    .await;
+    let body = body
+        .map_err(|_| unreachable(&"no answer in time"))?
+        .map_err(|error| unreachable(&error))?
+        .to_bytes();
+    if code.is_success() {
+        return Ok(body.to_vec());
+    }
+    let status: serde_json::Value = serde_json::from_slice(&body).unwrap_or_default();
+    let why = status["message"]
+        .as_str()
+        .map_or_else(|| format!("{address} answers {code}"), str::to_owned);
+    Err(Error::new(ErrorKind::Join, why))
+}

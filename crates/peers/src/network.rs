@@ -1,0 +1,879 @@
+//! The members on other machines: a control connection to each, over which messages go out, and
+//! those that others open to this one.
+//!
+//! A connection carries messages one way, so that two members that reach each other have two. The
+//! network drops messages that it cannot send at once, which Raft tolerates. This module decides
+//! nothing.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::time::Duration;
+
+use coracle_engine::{Input, PEER_MESSAGE_BYTES_MAX, PeerMessage};
+use coracle_raft::MemberId;
+use coracle_replica::metrics::PeerTraffic;
+use coracle_replica::supervisor::watched;
+use prometheus_client::metrics::counter::Counter;
+use serde::{Deserialize, Serialize};
+use socket2::{SockRef, TcpKeepalive};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufReader, BufWriter, ReadHalf, WriteHalf};
+use tokio::net::TcpStream;
+use tokio::runtime::Handle;
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc, watch};
+use tokio::time::timeout;
+use tokio_rustls::TlsConnector;
+use tokio_util::either::Either;
+use tokio_util::sync::CancellationToken;
+
+use super::bulk::PeerHandler;
+use super::credentials::{
+    BULK, CONTROL, Credentials, PATH, {self},
+};
+use super::frame;
+use super::incarnations::Incarnations;
+use super::paths::{Path, Paths, Transport};
+use super::roster::{Roster, Verdict};
+
+/// The version of the peer protocol. Two members use the lower of their versions.
+const PROTOCOL: u32 = 1;
+/// How many messages wait for one member.
+const QUEUE_MAX: usize = 1024;
+/// Bytes that are read at once of a connection to another member.
+const READ_AHEAD: usize = 32 << 10;
+/// How long one address may take to answer, and TLS and the greeting after that.
+const CONNECT_WAIT: Duration = Duration::from_secs(1);
+pub(super) const GREETING_WAIT: Duration = Duration::from_secs(3);
+/// How long a refusal is waited for where a connection was just lost: far less than an election
+/// timeout.
+const GONE_WAIT: Duration = Duration::from_millis(50);
+const GONE_TRIES: usize = 10;
+const GONE_RETRY: Duration = Duration::from_millis(10);
+/// How often each side says that it is alive, and how long it may be silent.
+const ALIVE_EVERY: Duration = Duration::from_millis(500);
+const SILENCE_MAX: Duration = Duration::from_secs(3);
+/// The longest silence of a machine on a connection without its own keepalive. It is shorter than
+/// the node grace period, so a waiting client gets an error early.
+const GONE_AFTER: Duration = Duration::from_secs(10);
+const ASK_AFTER: Duration = Duration::from_secs(4);
+const ASK_EVERY: Duration = Duration::from_secs(2);
+/// How long is waited before a member is tried again.
+const RETRY: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(2));
+/// The wait after a refusal by a separate cluster, which logs each attempt.
+const SEPARATE_RETRY: Duration = Duration::from_mins(1);
+/// How often a member tries the direct path while it uses another.
+const DIRECT_EVERY: Duration = Duration::from_secs(5);
+/// The bytes that the receiver of a control connection sends back: a keepalive, and a request for a
+/// callback.
+const ALIVE: u8 = 0;
+const CALL_BACK: u8 = 1;
+/// How many addresses of a member are taken of one answer.
+const HEARD_MAX: usize = 8;
+/// To how many members connections are made ahead.
+const AHEAD_MAX: usize = 16;
+/// How many connections one other member has to this one at a time: old ones take a while to be
+/// found dead.
+const INBOUND_MAX: usize = 1024;
+/// Why locks are not poisoned.
+pub(super) const UNBROKEN: &str = "nothing panics while it holds the lock";
+
+pub(crate) type Stream = tokio_rustls::client::TlsStream<BufReader<Transport>>;
+pub(crate) type Accepted = tokio_rustls::server::TlsStream<Transport>;
+
+/// The greeting of a connecting member.
+#[derive(Debug, Deserialize, Serialize)]
+struct Hello {
+    protocol: u32,
+    /// The port that it listens at, on the address that it comes from.
+    port: u16,
+}
+
+/// The answer to a greeting.
+#[derive(Debug, Deserialize, Serialize)]
+struct Welcome {
+    protocol: u32,
+    /// The reason for a refusal.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    refused: Option<Refused>,
+    /// The incarnation of the answering member. `None`: it has no state yet, or runs an earlier
+    /// version.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    incarnation: Option<String>,
+}
+
+/// Why a peer refuses a member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
+pub(super) enum Refused {
+    /// It was removed from the cluster.
+    Removed,
+    /// The peer does not know the member, at least not yet.
+    Unknown,
+}
+
+/// How the members on other machines are reached.
+#[derive(Debug)]
+pub struct Network {
+    this: Weak<Self>,
+    pub me: MemberId,
+    pub credentials: Credentials,
+    pub roster: Arc<Roster>,
+    pub incarnations: Incarnations,
+    pub traffic: PeerTraffic,
+    /// The port that this member listens at.
+    port: u16,
+    pub(super) runtime: Handle,
+    /// Where control connections are served: on the brain's own thread, so that a heartbeat wakes
+    /// no other.
+    control: OnceLock<Handle>,
+    links: Mutex<BTreeMap<MemberId, Link>>,
+    pub(super) paths: Paths,
+    /// The room for each member's connections, so that no worker can lock a voter out. Unknown
+    /// peers share one entry.
+    inbound: Mutex<BTreeMap<Option<MemberId>, Arc<Semaphore>>>,
+    /// Ends the stream of objects to each worker.
+    feeds: Mutex<BTreeMap<MemberId, tokio_util::sync::DropGuard>>,
+    /// The full member that this worker follows.
+    pub(crate) upstream: watch::Sender<Option<MemberId>>,
+    pub(super) server: OnceLock<Weak<dyn PeerHandler>>,
+    pub incoming: super::snapshot::Incoming,
+    pub(super) shutdown: CancellationToken,
+    pub(super) idle: super::idle::IdleConnections,
+}
+
+/// The way to one member.
+#[derive(Clone, Debug)]
+pub(super) struct Link {
+    queue: mpsc::Sender<PeerMessage>,
+    state: Arc<LinkState>,
+}
+
+#[derive(Debug, Default)]
+struct LinkState {
+    /// When the last connection ended.
+    lost: Mutex<Option<tokio::time::Instant>>,
+    /// Why the last attempt failed, while no connection is there.
+    failure: Mutex<Option<String>>,
+    up: AtomicBool,
+    /// It may be reached at another address now.
+    again: Notify,
+}
+
+/// Why a connection to a member failed.
+#[derive(Debug)]
+pub(super) enum Failure {
+    Io(io::Error),
+    Refused(Refused),
+}
+
+impl From<io::Error> for Failure {
+    fn from(error: io::Error) -> Self {
+        Self::Io(error)
+    }
+}
+
+impl Network {
+    /// The network of a member with these credentials. It ends with `shutdown`.
+    pub fn new(
+        me: MemberId,
+        credentials: Credentials,
+        port: u16,
+        incoming: super::snapshot::Incoming,
+        shutdown: CancellationToken,
+    ) -> Arc<Self> {
+        Arc::new_cyclic(|this| Self {
+            this: Weak::clone(this),
+            me,
+            credentials,
+            roster: Arc::default(),
+            incarnations: Incarnations::default(),
+            traffic: PeerTraffic::default(),
+            idle: super::idle::IdleConnections::default(),
+            port,
+            runtime: Handle::current(),
+            control: OnceLock::new(),
+            links: Mutex::default(),
+            paths: Paths::default(),
+            inbound: Mutex::default(),
+            feeds: Mutex::default(),
+            upstream: watch::Sender::new(None),
+            server: OnceLock::new(),
+            incoming,
+            shutdown,
+        })
+    }
+
+    /// Whether this member is a worker.
+    pub fn is_worker(&self) -> bool {
+        self.credentials.is_worker
+    }
+
+    /// The full member that this worker follows. It waits while the worker changes to another.
+    pub(crate) async fn upstream(&self) -> Result<MemberId, &'static str> {
+        let mut upstream = self.upstream.subscribe();
+        let found = timeout(GONE_AFTER, upstream.wait_for(Option::is_some)).await;
+        found
+            .ok()
+            .and_then(|found| *found.ok()?)
+            .ok_or("this worker reaches no member with a majority")
+    }
+
+    /// Room for one more connection of a member.
+    pub(super) fn admit(&self, member: Option<MemberId>) -> Option<OwnedSemaphorePermit> {
+        let mut inbound = self.inbound.lock().expect(UNBROKEN);
+        Arc::clone(
+            inbound
+                .entry(member)
+                .or_insert_with(|| Arc::new(Semaphore::new(INBOUND_MAX))),
+        )
+        .try_acquire_owned()
+        .ok()
+    }
+
+    /// Starts delivering peer messages to the member's brain.
+    pub fn serve(&self, server: Weak<dyn PeerHandler>) {
+        let _ = self.server.set(server);
+    }
+
+    /// Ends the previous stream of objects to a worker. Returns the token that ends the new one.
+    pub fn replace_feed(&self, worker: MemberId) -> CancellationToken {
+        let end = CancellationToken::new();
+        self.feeds
+            .lock()
+            .expect(UNBROKEN)
+            .insert(worker, end.clone().drop_guard());
+        end
+    }
+
+    /// Control connections are served there from now on.
+    pub fn control_on(&self, runtime: &Handle) {
+        let _ = self.control.set(runtime.clone());
+    }
+
+    fn control(&self) -> &Handle {
+        self.control.get().unwrap_or(&self.runtime)
+    }
+
+    pub(super) fn server(&self) -> Option<Arc<dyn PeerHandler>> {
+        self.server.get().and_then(Weak::upgrade)
+    }
+
+    /// Sends a message without waiting; false when it is lost for certain. Starts a connection if
+    /// there is none.
+    pub(super) fn send(&self, to: MemberId, message: PeerMessage) -> bool {
+        let Some(link) = self.link(to) else {
+            return false;
+        };
+        link.state.up.load(Ordering::Acquire) && link.queue.try_send(message).is_ok()
+    }
+
+    /// Connects to possible voters in advance, so that an election does not wait for a connection.
+    /// No message of Raft goes to a worker, so only such a connection shows whether it answers.
+    pub(super) fn connect_ahead(&self) {
+        let workers = self
+            .roster
+            .others(self.me)
+            .into_iter()
+            .filter(|member| !self.roster.is_full(*member));
+        let workers = workers.take(if self.is_worker() {
+            AHEAD_MAX
+        } else {
+            usize::MAX
+        });
+        for member in self
+            .roster
+            .electorate(self.me, AHEAD_MAX)
+            .into_iter()
+            .chain(workers)
+        {
+            self.link(member);
+        }
+    }
+
+    /// Whether a member fails to answer. Only members that this one has tried to reach count.
+    pub(super) fn is_silent(&self, member: MemberId) -> bool {
+        let links = self.links.lock().expect(UNBROKEN);
+        links
+            .get(&member)
+            .is_some_and(|link| !link.state.up.load(Ordering::Acquire))
+    }
+
+    /// When the last connection to a member ended.
+    pub(super) fn lost_at(&self, member: MemberId) -> Option<tokio::time::Instant> {
+        *self
+            .links
+            .lock()
+            .expect(UNBROKEN)
+            .get(&member)?
+            .state
+            .lost
+            .lock()
+            .expect(UNBROKEN)
+    }
+
+    /// Why the last attempt to reach a member failed, while no connection is there.
+    pub fn failure(&self, member: MemberId) -> Option<String> {
+        self.links
+            .lock()
+            .expect(UNBROKEN)
+            .get(&member)?
+            .state
+            .failure
+            .lock()
+            .expect(UNBROKEN)
+            .clone()
+    }
+
+    /// Whether this member keeps a control connection to another, or tries to.
+    pub(super) fn has_link(&self, member: MemberId) -> bool {
+        self.links.lock().expect(UNBROKEN).contains_key(&member)
+    }
+
+    /// Whether a connection to a member is there.
+    pub fn reaches(&self, member: MemberId) -> bool {
+        self.links
+            .lock()
+            .expect(UNBROKEN)
+            .get(&member)
+            .is_some_and(|link| link.state.up.load(Ordering::Acquire))
+    }
+
+    /// Whether a full member was of another incarnation at its last greeting. A worker's claim does
+    /// not count.
+    pub(crate) fn is_separate(&self, member: MemberId) -> bool {
+        self.roster.is_full(member) && self.incarnations.other_of(member).is_some()
+    }
+
+    /// The connected members.
+    pub(super) fn reached(&self) -> Vec<MemberId> {
+        self.linked(true)
+    }
+
+    /// The members to which a connection is wanted and not there.
+    pub(super) fn missing(&self) -> Vec<MemberId> {
+        self.linked(false)
+    }
+
+    fn linked(&self, up: bool) -> Vec<MemberId> {
+        let links = self.links.lock().expect(UNBROKEN);
+        links
+            .iter()
+            .filter(|(_, link)| link.state.up.load(Ordering::Acquire) == up)
+            .map(|(member, _)| *member)
+            .collect()
+    }
+
+    /// A member may be at these addresses, `HOST:PORT`: they are tried at once.
+    ///
+    /// Any host on the local network can announce addresses, so they count only for a missing
+    /// member.
+    pub(super) fn heard(&self, member: MemberId, addresses: impl Iterator<Item = String>) {
+        if !self.missing().contains(&member) {
+            return;
+        }
+        let known = self.roster.addresses(member);
+        let new: Vec<String> = addresses
+            .take(HEARD_MAX)
+            .filter(|address| !known.contains(address))
+            .collect();
+        if new.is_empty() {
+            return;
+        }
+        tracing::info!(member = member.0, addresses = ?new, "another member may be at new addresses");
+        for address in new {
+            self.roster.heard(member, address);
+        }
+        if let Some(link) = self.links.lock().expect(UNBROKEN).get(&member) {
+            link.state.again.notify_one();
+        }
+    }
+
+    /// Looks which member of the cluster answers at an address that a user names, and connects to
+    /// it.
+    pub async fn meet(&self, address: &str) -> Result<MemberId, String> {
+        let mut why = "the cluster has no other members".to_owned();
+        for member in self.roster.others(self.me) {
+            match self.connect_at(member, address, CONTROL).await {
+                Ok(_) => {
+                    self.roster.heard(member, address.to_owned());
+                    if let Some(link) = self.link(member) {
+                        link.state.again.notify_one();
+                    }
+                    return Ok(member);
+                }
+                // The peer is another member, or none of this cluster.
+                Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+                    why = "no member of this cluster answers there".into();
+                }
+                Err(error) => return Err(error.to_string()),
+            }
+        }
+        Err(why)
+    }
+
+    pub(super) fn link(&self, to: MemberId) -> Option<Link> {
+        let mut links = self.links.lock().expect(UNBROKEN);
+        if let Some(link) = links.get(&to) {
+            return Some(link.clone());
+        }
+        if to == self.me || self.roster.is_removed(to) || self.shutdown.is_cancelled() {
+            return None;
+        }
+        let (queue, messages) = mpsc::channel(QUEUE_MAX);
+        let link = Link {
+            queue,
+            state: Arc::default(),
+        };
+        let network = self.this.upgrade()?;
+        let work = Arc::clone(&network).keep_connected(to, messages, Arc::clone(&link.state));
+        self.control().spawn(watched(
+            "the connection to another member",
+            work,
+            move |why| {
+                if let Some(server) = network.server() {
+                    server.supervisor().fail(why);
+                }
+            },
+        ));
+        links.insert(to, link.clone());
+        Some(link)
+    }
+
+    /// Connects to a member again and again, until it or this one is gone.
+    async fn keep_connected(
+        self: Arc<Self>,
+        to: MemberId,
+        mut messages: mpsc::Receiver<PeerMessage>,
+        state: Arc<LinkState>,
+    ) {
+        let mut wait = RETRY.0;
+        let mut was_separate = false;
+        while !self.shutdown.is_cancelled() && !self.roster.is_removed(to) {
+            match self.greet(to).await {
+                Ok(mut stream) => {
+                    tracing::info!(?to, "connected to another member");
+                    wait = RETRY.0;
+                    *state.failure.lock().expect(UNBROKEN) = None;
+                    state.up.store(true, Ordering::Release);
+                    let call_back = || drop(self.runtime.spawn(Arc::clone(&self).call_back(to)));
+                    let ended = loop {
+                        stream = tokio::select! {
+                            ended = carry(stream, &mut messages, self.traffic.sent(to), call_back) => break ended,
+                            direct = self.until_direct(to) => direct,
+                            () = self.roster.until(|roster| roster.is_removed(to)) => break no_member(),
+                            () = self.shutdown.cancelled() => return,
+                        };
+                    };
+                    *state.lost.lock().expect(UNBROKEN) = Some(tokio::time::Instant::now());
+                    state.up.store(false, Ordering::Release);
+                    tracing::info!(?to, why = %ended, "the connection to another member is lost");
+                    self.tell(Input::Unreachable(to)).await;
+                    // On another path, a refusal may be a firewall's.
+                    if self.paths.to(to) == Path::Direct && self.is_gone(to).await {
+                        self.tell(Input::Gone(to)).await;
+                    }
+                }
+                // A recovered member counts all others as removed, although they may be a healthy
+                // majority.
+                Err(Failure::Refused(_)) if self.is_separate(to) => {
+                    if !std::mem::replace(&mut was_separate, true) {
+                        let name = self.roster.name(to);
+                        tracing::warn!(
+                            "{name} has become a separate cluster by `coracle recover`, and refuses this member"
+                        );
+                    }
+                    *state.failure.lock().expect(UNBROKEN) = None;
+                    wait = SEPARATE_RETRY;
+                }
+                // A worker or a stolen machine could otherwise stop every member.
+                Err(Failure::Refused(Refused::Removed)) if self.roster.is_full(to) => {
+                    self.tell(Input::Peer(to, PeerMessage::Removed)).await;
+                }
+                Err(Failure::Refused(refused)) => {
+                    tracing::debug!(?to, ?refused, "another member refuses this one");
+                    let address = self
+                        .roster
+                        .addresses(to)
+                        .into_iter()
+                        .next()
+                        .unwrap_or_default();
+                    let why = "it refuses this member; if that lasts after a recovery, remove it and let it join again";
+                    *state.failure.lock().expect(UNBROKEN) = Some(format!("{address} ({why})"));
+                }
+                Err(Failure::Io(error)) => {
+                    tracing::debug!(?to, %error, "another member is not reached");
+                    *state.failure.lock().expect(UNBROKEN) = Some(error.to_string());
+                    // A worker may be the only member that both can dial.
+                    for relay in self.roster.others(self.me).into_iter().take(AHEAD_MAX) {
+                        self.link(relay);
+                    }
+                }
+            }
+            // The queued messages were meant for the lost connection.
+            while messages.try_recv().is_ok() {}
+            tokio::select! {
+                () = tokio::time::sleep(wait) => wait = (wait * 2).min(RETRY.1),
+                () = state.again.notified() => wait = RETRY.0,
+                () = self.shutdown.cancelled() => {}
+            }
+        }
+        self.links.lock().expect(UNBROKEN).remove(&to);
+        self.paths.set(to, Path::Direct);
+        self.incarnations.set_peer(to, None);
+    }
+
+    /// A direct control connection to replace one on another path. It never returns while the path
+    /// is direct.
+    async fn until_direct(&self, to: MemberId) -> Stream {
+        if self.paths.to(to) == Path::Direct {
+            return std::future::pending().await;
+        }
+        loop {
+            tokio::time::sleep(DIRECT_EVERY).await;
+            if let Ok(stream) = self.connect_directly(to, CONTROL).await
+                && let Ok(stream) = self.greet_over(to, stream).await
+            {
+                self.paths.set(to, Path::Direct);
+                return stream;
+            }
+        }
+    }
+
+    async fn tell(&self, input: Input) {
+        if let Some(server) = self.server() {
+            server.replica().brain.send(input).await;
+        }
+    }
+
+    /// Whether a member's last working address now refuses connections. A timeout or another error
+    /// proves nothing about the member.
+    async fn is_gone(&self, member: MemberId) -> bool {
+        let Some(address) = self.roster.addresses(member).into_iter().next() else {
+            return false;
+        };
+        for _ in 0..GONE_TRIES {
+            match timeout(GONE_WAIT, TcpStream::connect(&address)).await {
+                Ok(Err(error)) => return error.kind() == io::ErrorKind::ConnectionRefused,
+                // An exiting process closes its connections before its listener, so check again.
+                Ok(Ok(_)) => tokio::time::sleep(GONE_RETRY).await,
+                Err(_) => return false,
+            }
+        }
+        false
+    }
+
+    /// A control connection, after the greeting.
+    async fn greet(&self, to: MemberId) -> Result<Stream, Failure> {
+        self.greet_over(to, self.connect(to, CONTROL).await?).await
+    }
+
+    async fn greet_over(&self, to: MemberId, mut stream: Stream) -> Result<Stream, Failure> {
+        let greeting = async {
+            frame::greet(
+                &mut stream,
+                &Hello {
+                    protocol: PROTOCOL,
+                    port: self.port,
+                },
+            )
+            .await?;
+            frame::greeting::<Welcome>(&mut stream).await
+        };
+        let welcome = timeout(GREETING_WAIT, greeting)
+            .await
+            .map_err(|_| late())??;
+        self.incarnations.set_peer(to, welcome.incarnation);
+        match welcome.refused {
+            None => Ok(stream),
+            Some(refused) => Err(Failure::Refused(refused)),
+        }
+    }
+
+    pub(super) async fn connect_at(
+        &self,
+        to: MemberId,
+        address: &str,
+        protocol: &[u8],
+    ) -> io::Result<Stream> {
+        let stream = timeout(CONNECT_WAIT, TcpStream::connect(address))
+            .await
+            .map_err(|_| late())??;
+        stream.set_nodelay(true)?;
+        end_when_gone(&stream);
+        self.secure(to, Either::Left(stream), protocol).await
+    }
+
+    /// Speaks TLS over a stream, and checks that the member is at its other end.
+    pub(super) async fn secure(
+        &self,
+        to: MemberId,
+        stream: Transport,
+        protocol: &[u8],
+    ) -> io::Result<Stream> {
+        // TLS asks for four KiB at a time.
+        let stream = BufReader::with_capacity(READ_AHEAD, stream);
+        let name = credentials::server_name(to).map_err(io::Error::other)?;
+        let connector = TlsConnector::from(self.credentials.client(protocol));
+        let stream = timeout(GREETING_WAIT, connector.connect(name, stream))
+            .await
+            .map_err(|_| late())??;
+        // The member list must confirm the peer, even with a valid certificate.
+        let verdict = match credentials::peer_of(stream.get_ref().1.peer_certificates()) {
+            Some((id, identity)) if id == to => self.roster.verdict(to, &identity),
+            _ => Verdict::Unknown,
+        };
+        match verdict {
+            Verdict::Known => Ok(stream),
+            Verdict::Leaving if protocol != BULK => Ok(stream),
+            _ => Err(io::Error::new(
+                io::ErrorKind::PermissionDenied,
+                "its certificate is not that of the member",
+            )),
+        }
+    }
+
+    /// A connection that another member opened, its certificate verified by the peers' authority.
+    pub async fn accept(self: Arc<Self>, mut stream: Accepted, from: SocketAddr) {
+        let connection = stream.get_ref().1;
+        let Some((id, identity)) = credentials::peer_of(connection.peer_certificates()) else {
+            return;
+        };
+        let verdict = if id == self.me {
+            Verdict::Unknown
+        } else {
+            self.roster.verdict(id, &identity)
+        };
+        let Some(_permit) = self.admit((verdict != Verdict::Unknown).then_some(id)) else {
+            return;
+        };
+        if connection.alpn_protocol() != Some(CONTROL) {
+            if let Either::Left(socket) = stream.get_ref().0 {
+                end_when_gone(socket);
+            }
+            if connection.alpn_protocol() == Some(PATH)
+                && matches!(verdict, Verdict::Known | Verdict::Leaving)
+            {
+                if let Err(error) = self.serve_path(id, stream).await {
+                    tracing::debug!(member = id.0, %error, "a callback or a relayed connection ended");
+                }
+            } else if verdict == Verdict::Known {
+                super::bulk::serve(&self, (id, identity), stream).await;
+            } else {
+                tracing::warn!(member = id.0, %from, "refused the certificate of an unknown peer");
+            }
+            return;
+        }
+        let Ok(Ok(hello)) = timeout(GREETING_WAIT, frame::greeting::<Hello>(&mut stream)).await
+        else {
+            return;
+        };
+        let refused = match verdict {
+            Verdict::Known | Verdict::Leaving => None,
+            Verdict::Removed => Some(Refused::Removed),
+            Verdict::Unknown => Some(Refused::Unknown),
+        };
+        let welcome = Welcome {
+            protocol: PROTOCOL.min(hello.protocol),
+            refused,
+            incarnation: self.incarnations.own(),
+        };
+        if timeout(GREETING_WAIT, frame::greet(&mut stream, &welcome))
+            .await
+            .is_err()
+        {
+            return;
+        }
+        if let Some(refused) = refused {
+            tracing::warn!(member = id.0, %from, ?refused, "a member was not let in");
+            let _ = stream.shutdown().await;
+            return;
+        }
+        if matches!(stream.get_ref().0, Either::Left(_)) {
+            self.roster.saw(id, SocketAddr::new(from.ip(), hello.port));
+        }
+        if let Some(link) = self.links.lock().expect(UNBROKEN).get(&id) {
+            link.state.again.notify_one();
+        }
+        let hearing = Arc::clone(&self);
+        let heard = self.control().spawn(async move {
+            tokio::select! {
+                ended = hearing.hear(id, &identity, stream) => {
+                    if let Err(error) = ended {
+                        tracing::debug!(member = id.0, %error, "a connection of another member ended");
+                    }
+                }
+                () = hearing.shutdown.cancelled() => {}
+            }
+        });
+        // Any result just ends the connection.
+        let _ = heard.await;
+    }
+
+    /// Passes a peer's messages to the brain.
+    async fn hear(&self, from: MemberId, identity: &str, mut stream: Accepted) -> io::Result<()> {
+        let mut callbacks = mpsc::channel(1).1;
+        if let Either::Left(socket) = stream.get_mut().0 {
+            *socket = on_this_runtime(socket)?;
+            callbacks = self.paths.add_caller(from);
+        }
+        let (mut reader, mut writer) = tokio::io::split(stream);
+        let alive = async {
+            let mut every = tokio::time::interval(ALIVE_EVERY);
+            loop {
+                let sign = tokio::select! {
+                    _ = every.tick() => ALIVE,
+                    Some(()) = callbacks.recv() => CALL_BACK,
+                };
+                timeout(SILENCE_MAX, async {
+                    writer.write_all(&[sign]).await?;
+                    writer.flush().await
+                })
+                .await
+                .map_err(|_| late())??;
+            }
+        };
+        let messages = async {
+            let received = self.traffic.received(from);
+            // A worker sends only keepalives.
+            let is_in_group = self.roster.is_full(from)
+                || self.roster.verdict(from, identity) == Verdict::Leaving;
+            let bytes_max = if is_in_group {
+                PEER_MESSAGE_BYTES_MAX
+            } else {
+                0
+            };
+            loop {
+                let bytes = timeout(SILENCE_MAX, frame::read_bounded(&mut reader, bytes_max))
+                    .await
+                    .map_err(|_| late())??;
+                if bytes.is_empty() {
+                    continue;
+                }
+                received.inc_by(bytes.len() as u64);
+                let message = PeerMessage::decode(&bytes).map_err(|damage| {
+                    tracing::warn!(member = from.0, %damage, "a message of another member cannot be read");
+                    io::Error::new(io::ErrorKind::InvalidData, damage.to_string())
+                })?;
+                let verdict = self.roster.verdict(from, identity);
+                if verdict == Verdict::Known
+                    || (verdict == Verdict::Leaving && is_part_of_leaving(&message))
+                {
+                    self.tell(Input::Peer(from, message)).await;
+                }
+            }
+        };
+        let out = |roster: &Roster| {
+            !matches!(
+                roster.verdict(from, identity),
+                Verdict::Known | Verdict::Leaving
+            )
+        };
+        tokio::select! {
+            ended = alive => ended,
+            ended = messages => ended,
+            () = self.roster.until(out) => Err(no_member()),
+        }
+    }
+}
+
+/// Whether a removed member may still send this message. Raft needs its vote and its responses
+/// until the group has dropped it.
+fn is_part_of_leaving(message: &PeerMessage) -> bool {
+    matches!(
+        message,
+        PeerMessage::Raft(_) | PeerMessage::Forwarded { .. } | PeerMessage::Declined { .. }
+    )
+}
+
+fn no_member() -> io::Error {
+    io::Error::new(
+        io::ErrorKind::PermissionDenied,
+        "it was removed from the cluster",
+    )
+}
+
+/// The same connection, for the runtime that this is called on.
+fn on_this_runtime(stream: &TcpStream) -> io::Result<TcpStream> {
+    TcpStream::from_std(SockRef::from(stream).try_clone()?.into())
+}
+
+/// Makes a connection fail when the remote machine vanishes silently.
+fn end_when_gone(stream: &TcpStream) {
+    let socket = SockRef::from(stream);
+    let _ = socket.set_tcp_keepalive(
+        &TcpKeepalive::new()
+            .with_time(ASK_AFTER)
+            .with_interval(ASK_EVERY),
+    );
+    // Covers unacknowledged data, and on Linux also unanswered keepalive probes.
+    #[cfg(target_os = "linux")]
+    let _ = socket.set_tcp_user_timeout(Some(GONE_AFTER));
+}
+
+/// Sends queued messages until the connection fails or the peer falls silent, and returns the
+/// reason.
+async fn carry(
+    stream: Stream,
+    messages: &mut mpsc::Receiver<PeerMessage>,
+    sent: Counter,
+    call_back: impl Fn(),
+) -> io::Error {
+    let (mut reader, writer) = tokio::io::split(stream);
+    let ended: io::Result<()> = tokio::select! {
+        ended = listen(&mut reader, call_back) => ended,
+        ended = send_all(writer, messages, sent) => ended,
+    };
+    ended
+        .err()
+        .unwrap_or_else(|| io::ErrorKind::UnexpectedEof.into())
+}
+
+/// Reads the peer's keepalives and its requests for callbacks.
+async fn listen(reader: &mut ReadHalf<Stream>, call_back: impl Fn()) -> io::Result<()> {
+    let mut signs = [0; 64];
+    loop {
+        let read = timeout(SILENCE_MAX, reader.read(&mut signs))
+            .await
+            .map_err(|_| late())??;
+        if read == 0 {
+            return Ok(());
+        }
+        signs[..read]
+            .iter()
+            .filter(|sign| **sign == CALL_BACK)
+            .for_each(|_| call_back());
+    }
+}
+
+async fn send_all(
+    writer: WriteHalf<Stream>,
+    messages: &mut mpsc::Receiver<PeerMessage>,
+    sent: Counter,
+) -> io::Result<()> {
+    let mut writer = BufWriter::with_capacity(64 << 10, writer);
+    let encode = |message: &PeerMessage| {
+        let bytes = message.encode();
+        sent.inc_by(bytes.len() as u64);
+        bytes
+    };
+    loop {
+        let bytes = match timeout(ALIVE_EVERY, messages.recv()).await {
+            Ok(Some(message)) => encode(&message),
+            Ok(None) => return Ok(()),
+            Err(_) => Vec::new(),
+        };
+        frame::write(&mut writer, &bytes).await?;
+        while let Ok(message) = messages.try_recv() {
+            frame::write(&mut writer, &encode(&message)).await?;
+        }
+        writer.flush().await?;
+    }
+}
+
+pub(super) fn late() -> io::Error {
+    io::Error::new(io::ErrorKind::TimedOut, "no answer in time")
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,210 @@
+//! Tests of the connections between members, without a brain.
+
+use coracle_credentials::tls::{Authority, new_key};
+use coracle_disk::DataDirectory;
+use coracle_engine::{MemberRecord, Wants};
+use tokio::net::TcpListener;
+use tokio_rustls::TlsAcceptor;
+
+use super::*;
+use crate::snapshot::Incoming;
+
+/// A member's network endpoint without a brain.
+struct TestMember {
+    _folder: tempfile::TempDir,
+    network: Arc<Network>,
+    address: SocketAddr,
+}
+
+async fn member(id: u64, authority: &Authority) -> TestMember {
+    member_at(id, authority, None).await
+}
+
+/// A member that tells its peers of another port than its own, as one behind NAT does.
+async fn member_at(id: u64, authority: &Authority, told: Option<u16>) -> TestMember {
+    let folder = tempfile::tempdir().unwrap();
+    let directory = DataDirectory::open(folder.path(), None).unwrap();
+    let credentials = Credentials::new(MemberId(id), authority, new_key().unwrap()).unwrap();
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    let shutdown = CancellationToken::new();
+    let network = Network::new(
+        MemberId(id),
+        credentials,
+        told.unwrap_or(address.port()),
+        Incoming::new(directory),
+        shutdown,
+    );
+    let served = Arc::clone(&network);
+    tokio::spawn(async move {
+        let acceptor = TlsAcceptor::from(Arc::clone(&served.credentials.server));
+        while let Ok((stream, from)) = listener.accept().await {
+            if let Ok(stream) = acceptor.accept(Either::Left(stream)).await {
+                tokio::spawn(Arc::clone(&served).accept(stream, from));
+            }
+        }
+    });
+    TestMember {
+        _folder: folder,
+        network,
+        address,
+    }
+}
+
+impl TestMember {
+    /// This member in the list.
+    fn record(&self, wants: Wants) -> MemberRecord {
+        MemberRecord {
+            id: self.network.me,
+            name: format!("machine-{}", self.network.me.0),
+            addresses: vec![self.address.to_string()],
+            wants,
+            identity: self.network.credentials.identity(),
+        }
+    }
+
+    /// The result of connecting to another member.
+    async fn greets(&self, other: &Self) -> String {
+        self.network.roster.update(vec![other.record(Wants::Auto)]);
+        match self.network.greet(other.network.me).await {
+            Ok(_) => "welcome".into(),
+            Err(Failure::Refused(refused)) => format!("{refused:?}"),
+            Err(Failure::Io(error)) => error.to_string(),
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_member_is_let_in_by_its_certificate_and_the_list_together() {
+    let authority = Authority::generate("coracle-peer-ca").unwrap();
+    let one = member(1, &authority).await;
+    let other = member(2, &authority).await;
+    assert_eq!(one.greets(&other).await, "Unknown");
+    other.network.roster.update(vec![one.record(Wants::Auto)]);
+    assert_eq!(one.greets(&other).await, "welcome");
+    assert_eq!(
+        other.network.roster.addresses(MemberId(1)),
+        [one.address.to_string()]
+    );
+    let impostor = member(1, &authority).await;
+    assert_eq!(
+        impostor.greets(&other).await,
+        "Unknown",
+        "it has another key"
+    );
+    other
+        .network
+        .roster
+        .update(vec![one.record(Wants::Removed)]);
+    other.network.roster.regroup(vec![MemberId(2)]);
+    assert_eq!(one.greets(&other).await, "Removed");
+}
+
+#[tokio::test]
+async fn a_member_that_is_removed_loses_its_open_connections() {
+    let authority = Authority::generate("coracle-peer-ca").unwrap();
+    let one = member(1, &authority).await;
+    let other = member(2, &authority).await;
+    let roster = &other.network.roster;
+    roster.update(vec![one.record(Wants::Auto)]);
+    roster.regroup(vec![MemberId(1), MemberId(2)]);
+    assert_eq!(one.greets(&other).await, "welcome");
+    let control = one.network.greet(MemberId(2)).await.unwrap();
+    let mut bulk = one.network.connect(MemberId(2), BULK).await.unwrap();
+    // Each side of a connection gives up silent ones, too, but later.
+    let until_closed = |stream: Stream| async move {
+        let mut stream = stream;
+        let closed = timeout(
+            SILENCE_MAX / 2,
+            tokio::io::copy(&mut stream, &mut tokio::io::sink()),
+        )
+        .await;
+        assert!(closed.is_ok(), "it is still open");
+    };
+    bulk.write_all(b"GET /status HTTP/1.1\r\nHost: member\r\n\r\n")
+        .await
+        .unwrap();
+    let mut answer = [0; 12];
+    bulk.read_exact(&mut answer).await.unwrap();
+    assert_eq!(&answer, b"HTTP/1.1 503", "its node is not there yet");
+    roster.update(vec![one.record(Wants::Removed)]);
+    until_closed(bulk).await;
+    roster.regroup(vec![MemberId(2)]);
+    until_closed(control).await;
+}
+
+#[tokio::test]
+async fn another_clusters_member_gets_no_further_than_the_handshake() {
+    let ours = Authority::generate("a").unwrap();
+    let theirs = Authority::generate("b").unwrap();
+    let one = member(1, &ours).await;
+    let other = member(2, &theirs).await;
+    other.network.roster.update(vec![one.record(Wants::Auto)]);
+    let refused = one.greets(&other).await;
+    assert!(refused.contains("certificate"), "{refused}");
+}
+
+async fn until(what: &str, holds: impl Fn() -> bool) {
+    let waiting = async {
+        let mut looks = tokio::time::interval(RETRY.0);
+        while !holds() {
+            looks.tick().await;
+        }
+    };
+    timeout(Duration::from_mins(1), waiting).await.expect(what);
+}
+
+#[tokio::test]
+async fn members_that_only_dial_meet_through_a_worker_and_return_to_the_direct_path() {
+    let authority = Authority::generate("coracle-peer-ca").unwrap();
+    let one = member_at(1, &authority, Some(1)).await;
+    let two = member_at(2, &authority, Some(1)).await;
+    let open = member(3, &authority).await;
+    let closed = |member: &TestMember| MemberRecord {
+        addresses: vec!["127.0.0.1:1".into()],
+        ..member.record(Wants::Auto)
+    };
+    for member in [&one, &two, &open] {
+        member
+            .network
+            .roster
+            .update(vec![closed(&one), closed(&two), open.record(Wants::Worker)]);
+        member.network.connect_ahead();
+    }
+    let takes = |from: &TestMember, to, path| {
+        from.network.reaches(MemberId(to)) && from.network.paths.to(MemberId(to)) == path
+    };
+    until("the worker calls back", || takes(&open, 1, Path::Callback)).await;
+    until("the worker relays", || {
+        takes(&one, 2, Path::Relay(MemberId(3)))
+    })
+    .await;
+    let mut bulk = one.network.connect(MemberId(2), BULK).await.unwrap();
+    bulk.write_all(b"GET /status HTTP/1.1\r\nHost: member\r\n\r\n")
+        .await
+        .unwrap();
+    bulk.flush().await.unwrap();
+    let mut answer = [0; 12];
+    bulk.read_exact(&mut answer).await.unwrap();
+    assert_eq!(&answer, b"HTTP/1.1 503", "its node is not there yet");
+
+    one.network.roster.update(vec![two.record(Wants::Auto)]);
+    until("the direct path is taken", || takes(&one, 2, Path::Direct)).await;
+    assert_eq!(
+        one.network.lost_at(MemberId(2)),
+        None,
+        "the change of the path was no loss"
+    );
+
+    open.network.roster.update(vec![one.record(Wants::Removed)]);
+    open.network.roster.regroup(vec![MemberId(2), MemberId(3)]);
+    let mut carrier = one
+        .network
+        .connect_directly(MemberId(3), PATH)
+        .await
+        .unwrap();
+    let _ = frame::greet(&mut carrier, &serde_json::json!({"RelayTo": 2})).await;
+    frame::greeting::<serde_json::Value>(&mut carrier)
+        .await
+        .expect_err("a removed member gets no relay");
+}

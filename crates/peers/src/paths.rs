@@ -1,0 +1,356 @@
+//! The paths to a member. A member behind a firewall or NAT accepts no connections, so it opens
+//! them on request.
+//!
+//! Each path only gives a stream of bytes. The two members speak their own TLS over it, so a relay
+//! reads nothing.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::io;
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use coracle_network::carry::both_ways;
+use coracle_raft::MemberId;
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use serde::{Deserialize, Serialize};
+use tokio::io::{DuplexStream, duplex};
+use tokio::net::TcpStream;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::timeout;
+use tokio_rustls::TlsAcceptor;
+use tokio_util::either::Either;
+
+use super::credentials::{CONTROL, PATH};
+use super::frame;
+use super::network::{Accepted, GREETING_WAIT, Network, Stream, UNBROKEN, late};
+
+/// How long an address of a member is tried alone before the next one is tried beside it (RFC 8305,
+/// section 8).
+const HEAD_START: Duration = Duration::from_millis(250);
+/// How long a member may take to call back. A relay's answer takes that time too, within
+/// [`GREETING_WAIT`].
+const CALLBACK_WAIT: Duration = Duration::from_secs(2);
+/// The most connections that wait for callbacks of one member.
+const CALLBACKS_MAX: usize = 1024;
+/// How many relays one attempt tries. The next attempt takes others.
+const RELAYS_MAX: usize = 3;
+/// The bytes that wait in each direction between a connection and the one that carries it.
+const BUFFER_BYTES: usize = 64 << 10;
+
+/// The bytes below a connection's TLS: a socket, or the contents of a callback or of a connection
+/// to a relay.
+pub type Transport = Either<TcpStream, DuplexStream>;
+
+/// How this member reaches another.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Path {
+    /// It dials the other's address.
+    #[default]
+    Direct,
+    /// It asks over the other's control connection, and the other dials.
+    Callback,
+    /// A third member asks for that callback, and copies the bytes.
+    Relay(MemberId),
+}
+
+/// The greeting of a connection that carries another one.
+#[derive(Debug, Deserialize, Serialize)]
+enum Purpose {
+    Callback,
+    RelayTo(MemberId),
+}
+
+/// What a member knows of its paths.
+#[derive(Debug, Default)]
+pub(super) struct Paths {
+    /// The last working path, for each member that is not reached directly.
+    indirect: Mutex<BTreeMap<MemberId, Path>>,
+    callers: Mutex<BTreeMap<MemberId, Caller>>,
+    next_relay: AtomicUsize,
+}
+
+/// A member that has dialled this one's address, and so can do that again.
+#[derive(Debug)]
+struct Caller {
+    requests: mpsc::Sender<()>,
+    /// All callbacks are alike, so each serves the oldest request.
+    waiting: VecDeque<oneshot::Sender<DuplexStream>>,
+}
+
+impl Paths {
+    pub(super) fn to(&self, member: MemberId) -> Path {
+        self.indirect
+            .lock()
+            .expect(UNBROKEN)
+            .get(&member)
+            .copied()
+            .unwrap_or_default()
+    }
+
+    pub(super) fn set(&self, member: MemberId, path: Path) {
+        let mut indirect = self.indirect.lock().expect(UNBROKEN);
+        let before = if path == Path::Direct {
+            indirect.remove(&member)
+        } else {
+            indirect.insert(member, path)
+        };
+        if before.unwrap_or_default() != path {
+            tracing::info!(
+                member = member.0,
+                ?path,
+                "the path to another member has changed"
+            );
+        }
+    }
+
+    /// Registers a member's direct control connection, and returns the requests for callbacks that
+    /// it must carry.
+    pub(super) fn add_caller(&self, member: MemberId) -> mpsc::Receiver<()> {
+        let (requests, receiver) = mpsc::channel(CALLBACKS_MAX);
+        let mut callers = self.callers.lock().expect(UNBROKEN);
+        callers.retain(|_, caller| !caller.requests.is_closed());
+        callers.insert(
+            member,
+            Caller {
+                requests,
+                waiting: VecDeque::new(),
+            },
+        );
+        receiver
+    }
+
+    async fn callback(&self, of: MemberId) -> io::Result<DuplexStream> {
+        let absent = || {
+            io::Error::new(
+                io::ErrorKind::NotConnected,
+                "it has no connection to ask it over",
+            )
+        };
+        let (sender, arrived) = oneshot::channel();
+        {
+            let mut callers = self.callers.lock().expect(UNBROKEN);
+            let caller = callers
+                .get_mut(&of)
+                .filter(|caller| !caller.requests.is_closed())
+                .ok_or_else(absent)?;
+            caller.waiting.retain(|waiting| !waiting.is_closed());
+            if caller.waiting.len() >= CALLBACKS_MAX || caller.requests.try_send(()).is_err() {
+                return Err(io::Error::other(
+                    "too many connections wait for its callbacks",
+                ));
+            }
+            caller.waiting.push_back(sender);
+        }
+        let arrived = timeout(CALLBACK_WAIT, arrived).await;
+        arrived
+            .map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "it does not call back"))?
+            .map_err(|_| absent())
+    }
+
+    /// Gives a callback to the oldest request that still waits, or drops it.
+    fn deliver(&self, from: MemberId, mut stream: DuplexStream) {
+        let mut callers = self.callers.lock().expect(UNBROKEN);
+        while let Some(waiting) = callers
+            .get_mut(&from)
+            .and_then(|caller| caller.waiting.pop_front())
+        {
+            match waiting.send(stream) {
+                Ok(()) => return,
+                Err(unwanted) => stream = unwanted,
+            }
+        }
+    }
+}
+
+impl Network {
+    /// A connection to a member, on the first path that works. The error is that of the direct
+    /// path, and names each address.
+    pub async fn connect(&self, to: MemberId, protocol: &[u8]) -> io::Result<Stream> {
+        let last = self.paths.to(to);
+        // The control connection searches for all, so that a client soon learns that a machine is
+        // gone.
+        if protocol != CONTROL && self.has_link(to) {
+            return self.connect_by(last, to, protocol).await;
+        }
+        let mut paths = vec![Path::Direct, Path::Callback];
+        paths.extend(self.relays(to));
+        paths.retain(|path| *path != last);
+        paths.insert(0, last);
+        let mut failure = late();
+        for path in paths {
+            match self.connect_by(path, to, protocol).await {
+                Ok(stream) => {
+                    self.paths.set(to, path);
+                    if path != Path::Direct {
+                        // The control connection returns to the direct path once that works.
+                        self.link(to);
+                    }
+                    return Ok(stream);
+                }
+                Err(error) if path == Path::Direct => failure = error,
+                Err(error) => tracing::debug!(member = to.0, ?path, %error, "a path does not work"),
+            }
+        }
+        Err(failure)
+    }
+
+    /// The next few members that this one reaches without a relay.
+    fn relays(&self, to: MemberId) -> impl Iterator<Item = Path> + use<> {
+        let mut relays = self.reached();
+        relays.retain(|relay| *relay != to && !matches!(self.paths.to(*relay), Path::Relay(_)));
+        let first = self
+            .paths
+            .next_relay
+            .fetch_add(1, Ordering::Relaxed)
+            .checked_rem(relays.len());
+        relays.rotate_left(first.unwrap_or(0));
+        relays.into_iter().take(RELAYS_MAX).map(Path::Relay)
+    }
+
+    async fn connect_by(&self, path: Path, to: MemberId, protocol: &[u8]) -> io::Result<Stream> {
+        let Path::Relay(relay) = path else {
+            return self.connect_without_relay(path, to, protocol).await;
+        };
+        let mut carrier = self
+            .connect_without_relay(self.paths.to(relay), relay, PATH)
+            .await?;
+        let asked = async {
+            frame::greet(&mut carrier, &Purpose::RelayTo(to)).await?;
+            frame::greeting::<Result<(), String>>(&mut carrier).await
+        };
+        let refused =
+            |why| io::Error::other(format!("{} cannot relay: {why}", self.roster.name(relay)));
+        timeout(GREETING_WAIT, asked)
+            .await
+            .map_err(|_| late())??
+            .map_err(refused)?;
+        self.secure(to, Either::Right(self.contents(carrier)), protocol)
+            .await
+    }
+
+    async fn connect_without_relay(
+        &self,
+        path: Path,
+        to: MemberId,
+        protocol: &[u8],
+    ) -> io::Result<Stream> {
+        match path {
+            Path::Direct => self.connect_directly(to, protocol).await,
+            _ => {
+                self.secure(to, Either::Right(self.paths.callback(to).await?), protocol)
+                    .await
+            }
+        }
+    }
+
+    /// A connection to a member, by the first address that answers with its certificate.
+    pub(super) async fn connect_directly(
+        &self,
+        to: MemberId,
+        protocol: &[u8],
+    ) -> io::Result<Stream> {
+        let addresses = self.roster.addresses(to);
+        if addresses.is_empty() {
+            return Err(io::Error::new(io::ErrorKind::NotFound, "no known address"));
+        }
+        let mut waiting = addresses.iter();
+        let mut tried = FuturesUnordered::new();
+        let mut failures = Vec::new();
+        loop {
+            if let Some(address) = waiting.next() {
+                tried.push(async move { (address, self.connect_at(to, address, protocol).await) });
+            } else if tried.is_empty() {
+                return Err(io::Error::other(failures.join(", ")));
+            }
+            tokio::select! {
+                Some((address, connected)) = tried.next() => match connected {
+                    Ok(stream) => {
+                        if addresses.first() != Some(address) {
+                            // The next connection begins with the address that has shown the
+                            // certificate.
+                            self.roster.heard(to, address.clone());
+                        }
+                        return Ok(stream);
+                    }
+                    Err(error) => failures.push(format!("{address} ({error})")),
+                },
+                () = tokio::time::sleep(HEAD_START), if waiting.len() > 0 => {}
+            }
+        }
+    }
+
+    /// The address of each member that this one reaches directly.
+    pub(crate) fn working_addresses(&self) -> impl Iterator<Item = (MemberId, String)> {
+        let direct = self
+            .reached()
+            .into_iter()
+            .filter(|member| self.paths.to(*member) == Path::Direct);
+        direct
+            .filter_map(|member| Some((member, self.roster.addresses(member).into_iter().next()?)))
+    }
+
+    /// The bytes within a connection, as a stream of their own.
+    fn contents(&self, carrier: Stream) -> DuplexStream {
+        let (near, far) = duplex(BUFFER_BYTES);
+        tokio::spawn(
+            self.shutdown
+                .clone()
+                .run_until_cancelled_owned(both_ways(carrier, far)),
+        );
+        near
+    }
+
+    /// Dials a member that has asked for it, and serves the connection that it then opens within.
+    pub(super) async fn call_back(self: Arc<Self>, to: MemberId) -> io::Result<()> {
+        let permit = self
+            .admit(Some(to))
+            .ok_or_else(|| io::Error::other("it has too many connections"))?;
+        let mut carrier = self.connect_directly(to, PATH).await?;
+        let Either::Left(socket) = carrier.get_ref().0.get_ref() else {
+            unreachable!("a direct path is a socket")
+        };
+        let from: SocketAddr = socket.peer_addr()?;
+        let greeted = async {
+            frame::greet(&mut carrier, &Purpose::Callback).await?;
+            TlsAcceptor::from(Arc::clone(&self.credentials.server))
+                .accept(Either::Right(self.contents(carrier)))
+                .await
+        };
+        let stream = timeout(GREETING_WAIT, greeted)
+            .await
+            .map_err(|_| late())??;
+        // The connection counts for the member within, which may be another than the relay.
+        drop(permit);
+        Arc::clone(&self).accept(stream, from).await;
+        Ok(())
+    }
+
+    /// Serves a member's callback, or its request for a relay, until the connection within ends.
+    pub(super) async fn serve_path(&self, from: MemberId, mut carrier: Accepted) -> io::Result<()> {
+        let other = match timeout(GREETING_WAIT, frame::greeting(&mut carrier))
+            .await
+            .map_err(|_| late())??
+        {
+            Purpose::Callback => {
+                let (near, far) = duplex(BUFFER_BYTES);
+                self.paths.deliver(from, near);
+                far
+            }
+            Purpose::RelayTo(to) => {
+                let called = self.paths.callback(to).await;
+                let answer = called.as_ref().map(|_| ()).map_err(ToString::to_string);
+                timeout(GREETING_WAIT, frame::greet(&mut carrier, &answer))
+                    .await
+                    .map_err(|_| late())??;
+                called?
+            }
+        };
+        tokio::select! {
+            ended = both_ways(carrier, other) => ended,
+            () = self.roster.until(|roster| roster.is_removed(from)) => Ok(()),
+            () = self.shutdown.cancelled() => Ok(()),
+        }
+    }
+}

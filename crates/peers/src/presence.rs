@@ -1,0 +1,171 @@
+//! The addresses at which clients and other members reach this machine.
+
+pub mod monitor;
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
+use std::path::Path;
+
+use coracle_api::Status;
+
+/// The most addresses that a member publishes.
+const ADDRESSES_MAX: usize = 8;
+/// An unassigned address (RFC 5737). The route to it reveals the machine's own source address.
+const NOBODY: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), 9);
+
+/// Refuses addresses of another machine that [`told_of`] cannot have made.
+pub fn check_addresses(addresses: &[String]) -> Result<(), Status> {
+    let is_plain = |text: &String| {
+        text.parse::<SocketAddr>()
+            .is_ok_and(|address| address.to_string() == *text)
+    };
+    if addresses.len() > ADDRESSES_MAX || !addresses.iter().all(is_plain) {
+        return Err(Status::bad_request(format!(
+            "a member has at most {ADDRESSES_MAX} addresses, each as ADDRESS:PORT"
+        )));
+    }
+    Ok(())
+}
+
+/// The addresses to publish, as `ADDRESS:PORT`.
+pub fn told_of(listening: SocketAddr) -> Vec<String> {
+    told(&addresses(listening.ip()), listening)
+}
+
+fn told(addresses: &[IpAddr], listening: SocketAddr) -> Vec<String> {
+    addresses
+        .iter()
+        .map(|address| SocketAddr::new(*address, listening.port()).to_string())
+        .collect()
+}
+
+/// The addresses in the API server's certificate.
+fn names(addresses: &[IpAddr], listening: SocketAddr, service: IpAddr) -> Vec<IpAddr> {
+    let mut names = vec![
+        IpAddr::V4(Ipv4Addr::LOCALHOST),
+        advertised(listening).ip(),
+        service,
+    ];
+    names.extend(addresses);
+    names.sort_unstable();
+    names.dedup();
+    names
+}
+
+/// The names in the API server's certificate by which people reach a member: its own, its
+/// machine's, and the administrator's.
+pub fn further_names(member: &str, given: &[String]) -> Vec<rcgen::SanType> {
+    let host = coracle_os::machine::names().host;
+    // Routers and Tailscale resolve a host name without its domain.
+    let short = host.split('.').next().unwrap_or_default();
+    let names = [member, host.as_str(), short]
+        .into_iter()
+        .chain(given.iter().map(String::as_str));
+    // The start has refused a malformed name of the administrator. A host name may be any text, and
+    // is then left out.
+    names
+        .filter_map(coracle_credentials::tls::alternative_name)
+        .collect()
+}
+
+/// The addresses that others reach a listening socket by, the likeliest first.
+fn addresses(listening: IpAddr) -> Vec<IpAddr> {
+    if !listening.is_unspecified() {
+        return vec![listening];
+    }
+    let mut interfaces = if_addrs::get_if_addrs().unwrap_or_default();
+    interfaces.retain(|interface| !is_for_containers(&interface.name));
+    let first = outgoing();
+    // A bridge that leads outside has the address that packets leave from. Any other one joins
+    // containers or virtual machines of this machine.
+    let leads_outside = |interface: &if_addrs::Interface| {
+        Some(interface.ip()) == first || !is_bridge(&interface.name)
+    };
+    let is_usable =
+        |address: &IpAddr| is_reachable(address) && (address.is_ipv4() || listening.is_ipv6());
+    let (outside, inside): (Vec<_>, Vec<_>) = interfaces
+        .iter()
+        .partition(|interface| leads_outside(interface));
+    let of = |interfaces: Vec<&if_addrs::Interface>| -> Vec<IpAddr> {
+        interfaces
+            .into_iter()
+            .map(if_addrs::Interface::ip)
+            .filter(is_usable)
+            .collect()
+    };
+    let mut addresses = of(outside);
+    if addresses.is_empty() {
+        // The machine has bridges alone, and no way to elsewhere.
+        addresses = of(inside);
+    }
+    addresses.sort_unstable();
+    addresses.dedup();
+    // The default source address comes first, then IPv4 before IPv6.
+    addresses.sort_by_key(|address| (Some(*address) != first, address.is_ipv6()));
+    addresses.truncate(ADDRESSES_MAX);
+    addresses
+}
+
+/// Whether Docker Engine made an interface, for Coracle or for other users. No other machine
+/// reaches its address, which goes with the containers.
+fn is_for_containers(interface: &str) -> bool {
+    let has_id = |prefix, digits| {
+        interface
+            .strip_prefix(prefix)
+            .is_some_and(|id| id.len() == digits && id.bytes().all(|b| b.is_ascii_hexdigit()))
+    };
+    interface.starts_with("docker") || has_id("coracle", 8) || has_id("br-", 12)
+}
+
+/// Whether an interface is a bridge. Linux reports that, and on macOS the name shows it.
+fn is_bridge(interface: &str) -> bool {
+    interface.starts_with("bridge")
+        || Path::new("/sys/class/net")
+            .join(interface)
+            .join("bridge")
+            .exists()
+}
+
+fn is_reachable(address: &IpAddr) -> bool {
+    let link_local = match address {
+        IpAddr::V4(address) => address.is_link_local(),
+        IpAddr::V6(address) => address.is_unicast_link_local(),
+    };
+    !address.is_loopback() && !link_local
+}
+
+/// The address that packets to elsewhere come from. Nothing is sent.
+fn outgoing() -> Option<IpAddr> {
+    let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).ok()?;
+    socket.connect(NOBODY).ok()?;
+    socket.local_addr().ok().map(|address| address.ip())
+}
+
+/// The address that clients on this machine reach a listening socket by.
+pub fn advertised(address: SocketAddr) -> SocketAddr {
+    if address.ip().is_unspecified() {
+        SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), address.port())
+    } else {
+        address
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_member_that_listens_at_one_address_tells_of_that_one() {
+        let listening = SocketAddr::from(([127, 0, 0, 1], 7443));
+        assert_eq!(told_of(listening), ["127.0.0.1:7443"]);
+    }
+
+    #[test]
+    fn one_that_listens_everywhere_tells_of_no_loopback() {
+        let listening = SocketAddr::from(([0, 0, 0, 0], 6443));
+        assert!(
+            told_of(listening)
+                .iter()
+                .all(|address| !address.starts_with("127.") && address.ends_with(":6443"))
+        );
+    }
+}

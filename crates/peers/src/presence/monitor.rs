@@ -1,0 +1,163 @@
+//! A member's addresses and the certificates for them. The member checks them regularly, because
+//! laptops move.
+//!
+//! An address that changes gets a new certificate of the API server, and is written into the list
+//! of members.
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use coracle_credentials::tls::{Authority, ServerCertificate};
+use coracle_disk::DataDirectory;
+use coracle_engine::MemberRecord;
+use coracle_engine::worker::Call;
+use coracle_raft::MemberId;
+use coracle_replica::Error;
+use coracle_replica::member_file::MemberFile;
+use coracle_replica::replica::Replica;
+use coracle_store::View;
+use rcgen::SanType;
+use tokio::sync::watch;
+
+use super::{addresses, names, told};
+use crate::Network;
+
+/// The interval between checks of the machine's addresses.
+const LOOK_EVERY: Duration = Duration::from_secs(2);
+
+/// A member's addresses and certificates.
+#[expect(missing_debug_implementations, reason = "it holds the server's key")]
+pub struct Presence {
+    id: MemberId,
+    listening: SocketAddr,
+    /// The address of the API server's own Service.
+    service: IpAddr,
+    addresses: Vec<IpAddr>,
+    pub certificate: Arc<ServerCertificate>,
+    network: Option<Arc<Network>>,
+    /// The file that lists the known members for the next start.
+    member_file: Option<(DataDirectory, MemberFile)>,
+}
+
+impl Presence {
+    /// A member that listens at an address. Its certificate has `further_names` besides its
+    /// addresses.
+    pub fn new(
+        authority: Authority,
+        network: Option<Arc<Network>>,
+        member_file: Option<(DataDirectory, MemberFile)>,
+        id: MemberId,
+        listening: SocketAddr,
+        service_network: Ipv4Addr,
+        further_names: &[SanType],
+    ) -> Result<Self, Error> {
+        let service = IpAddr::V4(Ipv4Addr::from(u32::from(service_network) + 1));
+        let addresses = addresses(listening.ip());
+        let certificate = ServerCertificate::new(
+            authority,
+            further_names,
+            &names(&addresses, listening, service),
+        )?;
+        Ok(Self {
+            id,
+            listening,
+            service,
+            addresses,
+            certificate,
+            network,
+            member_file,
+        })
+    }
+
+    /// Keeps certificates and the list of members as the machine is, until the member stops.
+    pub async fn keep(
+        mut self,
+        replica: Arc<Replica>,
+        node_address: watch::Sender<Option<IpAddr>>,
+    ) {
+        loop {
+            tokio::select! {
+                () = tokio::time::sleep(LOOK_EVERY) => {}
+                () = replica.shutdown.cancelled() => return,
+            }
+            let addresses = addresses(self.listening.ip());
+            let moved = addresses != self.addresses;
+            if moved || self.certificate.is_due(replica.now().wall) {
+                self.addresses = addresses;
+                self.renew();
+                if moved {
+                    node_address.send_replace(self.addresses.first().copied());
+                }
+            }
+            if self.network.is_some() {
+                self.tell(&replica).await;
+                self.remember(&replica.view());
+            }
+        }
+    }
+
+    fn renew(&self) {
+        let names = names(&self.addresses, self.listening, self.service);
+        match self.certificate.renew(&names) {
+            Ok(()) => {
+                tracing::info!(addresses = ?self.addresses, "the certificate was signed anew");
+            }
+            Err(error) => tracing::error!(%error, "the certificate cannot be signed anew"),
+        }
+    }
+
+    /// Stores the member list beside the log, so that a waiting start can name the missing members.
+    fn remember(&mut self, view: &View) {
+        let Some((directory, member_file)) = &mut self.member_file else {
+            return;
+        };
+        let members = MemberRecord::all(view);
+        let mut forwarded = member_file.forwarded.clone();
+        let working = self
+            .network
+            .iter()
+            .flat_map(|network| network.working_addresses());
+        forwarded.extend(working.map(|(member, address)| (member.0, address)));
+        forwarded.retain(|id, address| {
+            members
+                .iter()
+                .any(|record| record.id.0 == *id && !record.addresses.contains(address))
+        });
+        if members.is_empty()
+            || (member_file.members == members && member_file.forwarded == forwarded)
+        {
+            return;
+        }
+        member_file.members = members;
+        member_file.forwarded = forwarded;
+        if let Err(error) = member_file.write(directory) {
+            tracing::warn!(%error, "cannot save the list of members beside the log");
+        }
+    }
+
+    /// Writes changed addresses into the member list.
+    async fn tell(&self, replica: &Replica) {
+        let view = replica.view();
+        let Some(mut record) = MemberRecord::find(&view, self.id) else {
+            return;
+        };
+        let addresses = told(&self.addresses, self.listening);
+        if addresses.is_empty() || record.addresses == addresses {
+            return;
+        }
+        tracing::info!(?addresses, "this member is reached at other addresses now");
+        record.addresses = addresses;
+        let written = match record.update(&view) {
+            Some(_) if replica.is_worker => replica.call(Call::Addresses(record.addresses)).await,
+            Some(transaction) => replica.propose(transaction).await.map(drop),
+            None => Ok(()),
+        };
+        if let Err(status) = written {
+            tracing::debug!(
+                error = status.message,
+                "the list of members is not changed yet"
+            );
+        }
+    }
+}

@@ -1,0 +1,115 @@
+//! The search for unreachable members. Laptops move, and a move may change every address.
+//!
+//! While a connection to a member is missing, this member asks in three ways. It uses multicast DNS
+//! on the local network (RFC 6762, RFC 6763), the machine's resolver, and the members that it
+//! reaches. Every address that comes back is a hint: a connection counts only when the other side
+//! shows the certificate of the missing member.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::sleep;
+
+use super::Network;
+
+mod multicast;
+
+/// How often a member looks whether it misses another one.
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// How many looks in a row find a member missing before the search begins: a restart takes less.
+const LOOKS: u32 = 3;
+/// How often other members are asked, and the resolver.
+const ASK_EVERY: Duration = Duration::from_secs(5);
+/// How many members are asked at a time.
+const ASKED_MAX: usize = 3;
+
+/// Searches for missing members until this member stops. `listening` is the address that this
+/// member listens at: a member that listens on loopback is not announced. `named` is the address of
+/// any member, `HOST:PORT`, where a user names one.
+pub async fn search(
+    network: Arc<Network>,
+    cluster: String,
+    listening: SocketAddr,
+    named: Option<String>,
+) {
+    let by_multicast = multicast::search(&network, &cluster, listening);
+    let searching = async {
+        tokio::join!(
+            by_multicast,
+            by_name(&network),
+            by_asking(&network),
+            at_address(&network, named),
+        );
+    };
+    tokio::select! {
+        () = searching => {}
+        () = network.shutdown.cancelled() => {}
+    }
+}
+
+/// Waits until a member is missing for longer than a restart takes.
+async fn until_missing(network: &Network) {
+    let mut looks = 0;
+    while looks < LOOKS {
+        sleep(LOOK_EVERY).await;
+        looks = if network.missing().is_empty() {
+            0
+        } else {
+            looks + 1
+        };
+    }
+}
+
+/// Networks whose router knows machines by name need no multicast.
+async fn by_name(network: &Network) {
+    loop {
+        until_missing(network).await;
+        for (member, name, port) in network
+            .missing()
+            .into_iter()
+            .filter_map(|member| network.roster.named(member))
+        {
+            // The resolver has its own limit on time. One lookup at a time keeps its threads few.
+            if let Ok(found) = tokio::net::lookup_host((name.as_str(), port)).await {
+                network.heard(member, found.map(|address| address.to_string()));
+            }
+        }
+        sleep(ASK_EVERY).await;
+    }
+}
+
+async fn by_asking(network: &Network) {
+    loop {
+        until_missing(network).await;
+        let missing = network.missing();
+        for helper in network
+            .reached()
+            .into_iter()
+            .filter(|member| network.roster.is_full(*member))
+            .take(ASKED_MAX)
+        {
+            for (member, addresses) in network.whereabouts(helper, &missing).await {
+                network.heard(member, addresses.into_iter());
+            }
+        }
+        sleep(ASK_EVERY).await;
+    }
+}
+
+async fn at_address(network: &Network, named: Option<String>) {
+    let Some(address) = named.filter(|address| !address.is_empty()) else {
+        return;
+    };
+    while let Err(why) = network.meet(&address).await {
+        tracing::info!(
+            address,
+            why,
+            "no other member is found at the address that the user named"
+        );
+        sleep(ASK_EVERY).await;
+        if network.missing().is_empty() && !network.reached().is_empty() {
+            return;
+        }
+    }
+}

@@ -1,0 +1,149 @@
+//! Streams of images and volumes between members, and between async code and the threads that use
+//! the disk.
+
+use std::fmt;
+use std::io::{
+    BufWriter, Read, Write, {self},
+};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use coracle_api::codec::percent;
+use coracle_replica::replica::Replica;
+use futures_util::future::BoxFuture;
+use futures_util::stream::{
+    BoxStream, {self},
+};
+use futures_util::{FutureExt as _, StreamExt as _};
+use http::Method;
+use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
+use tokio_util::io::{StreamReader, SyncIoBridge};
+
+/// The routes at which members serve each other.
+pub const IMAGE_OFFER: &str = "/coracle/v1/images/offer";
+pub const IMAGE_CONTENTS: &str = "/coracle/v1/images/contents";
+pub const VOLUME_FILES: &str = "/coracle/v1/volumes/files";
+
+/// The size of the chunks that a thread writes, and how many may wait for their reader.
+const CHUNK_BYTES: usize = 256 << 10;
+pub const CHUNKS_MAX: usize = 4;
+
+/// A stream of bytes. It is incomplete after an error.
+pub type Chunks = BoxStream<'static, io::Result<Bytes>>;
+
+/// The members on other machines.
+pub trait Remote: fmt::Debug + Send + Sync {
+    /// Whether a node belongs to one of them.
+    fn has(&self, node: &str) -> bool;
+
+    /// Whether that member does not answer at the moment.
+    fn is_away(&self, node: &str) -> bool;
+
+    /// Has the member of a node answer a request with a path and a query. The error is the reason
+    /// of a failure.
+    fn ask(
+        self: Arc<Self>,
+        node: String,
+        request: (Method, String, Bytes),
+    ) -> BoxFuture<'static, Result<Chunks, String>>;
+}
+
+/// A member's state, and its way to the others.
+#[derive(Clone, Debug)]
+pub struct Link {
+    /// The name of its node.
+    pub node: String,
+    pub replica: Arc<Replica>,
+    pub remote: Arc<dyn Remote>,
+}
+
+impl Link {
+    /// Sends a request to the member of a node on another machine. The query also gets the node's
+    /// name.
+    pub fn ask(
+        &self,
+        node: &str,
+        (method, route): (Method, &str),
+        query: &[(&str, &str)],
+        body: Bytes,
+    ) -> BoxFuture<'static, Result<Chunks, String>> {
+        let pairs = query.iter().copied().chain([("node", node)]);
+        let pairs: Vec<String> = pairs
+            .map(|(key, value)| format!("{key}={}", percent::encode(value, "-._")))
+            .collect();
+        Arc::clone(&self.remote).ask(
+            node.to_owned(),
+            (method, format!("{route}?{}", pairs.join("&")), body),
+        )
+    }
+
+    /// Waits until the member's view has every acknowledged write.
+    pub async fn catch_up(&self) -> Result<(), String> {
+        self.replica.read().await.map_err(|status| status.message)
+    }
+}
+
+/// The chunks that a task sends, and then the task's failure if it has one.
+pub fn sent_by(task: JoinHandle<io::Result<()>>, mut chunks: mpsc::Receiver<Bytes>) -> Chunks {
+    let failure = task.map(|ended| {
+        ended
+            .unwrap_or_else(|error| Err(error.into()))
+            .err()
+            .map(Err)
+    });
+    let chunks = stream::poll_fn(move |context| chunks.poll_recv(context)).map(Ok);
+    chunks
+        .chain(failure.into_stream().filter_map(std::future::ready))
+        .boxed()
+}
+
+/// The bytes that a function writes on a thread of its own. Its writes fail once the stream is
+/// dropped.
+pub fn written_by(write: impl FnOnce(&mut dyn Write) -> io::Result<()> + Send + 'static) -> Chunks {
+    struct Sending(mpsc::Sender<Bytes>);
+    impl Write for Sending {
+        fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+            let chunk = &bytes[..bytes.len().min(CHUNK_BYTES)];
+            self.0
+                .blocking_send(Bytes::copy_from_slice(chunk))
+                .map_err(|_| io::ErrorKind::BrokenPipe)?;
+            Ok(chunk.len())
+        }
+
+        fn flush(&mut self) -> io::Result<()> {
+            Ok(())
+        }
+    }
+    let (sender, chunks) = mpsc::channel(CHUNKS_MAX);
+    let task = tokio::task::spawn_blocking(move || {
+        let mut out = BufWriter::with_capacity(CHUNK_BYTES, Sending(sender));
+        write(&mut out).and_then(|()| out.flush())
+    });
+    sent_by(task, chunks)
+}
+
+/// A stream for a function that [`blocking`] runs.
+pub fn reader(chunks: Chunks) -> impl Read + Send {
+    SyncIoBridge::new(StreamReader::new(chunks))
+}
+
+/// A whole stream of at most `limit` bytes.
+pub async fn whole(mut chunks: Chunks, limit: usize) -> Result<Vec<u8>, String> {
+    let mut bytes = Vec::new();
+    while let Some(chunk) = chunks.next().await {
+        let chunk = chunk.map_err(|error| error.to_string())?;
+        if bytes.len() + chunk.len() > limit {
+            return Err(format!("the answer has more than {limit} bytes"));
+        }
+        bytes.extend_from_slice(&chunk);
+    }
+    Ok(bytes)
+}
+
+/// Runs disk work on a thread of its own.
+pub async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
+    tokio::task::spawn_blocking(work).await?
+}

@@ -1,0 +1,307 @@
+//! A connection to a pod of another member. Bytes to the pod are raw, and bytes from it are
+//! length-prefixed pieces. The framing distinguishes three endings: the pod closed, its service
+//! ended before it began the request, or the machine is gone.
+
+use std::io;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use coracle_network::carry::{grow, one_way};
+use coracle_runtime::{ByteStream, Drained};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf};
+use tokio::time::timeout;
+use tokio_util::compat::FuturesAsyncReadCompatExt as _;
+
+/// The sizes of a length prefix and of the longest piece. Together they fill four TLS records.
+const HEAD: usize = 4;
+const PIECE_MAX: usize = (64 << 10) - HEAD;
+/// The initial read size.
+const FIRST: usize = 8 << 10;
+/// Markers in place of a length: the pod has closed its side, or the stream ends with [`Drained`].
+const ENDED: u32 = 0;
+const DRAINED: u32 = u32::MAX;
+/// How long to keep reading for an ended service, so that a reset does not destroy the end marker.
+const LINGER: Duration = Duration::from_secs(10);
+
+/// Carries a connection on the pod's side, until both ways have ended.
+pub async fn carry(peer: impl AsyncRead + AsyncWrite, pod: ByteStream) -> io::Result<()> {
+    let (mut from_peer, mut to_peer) = tokio::io::split(peer);
+    let (mut from_pod, mut to_pod) = tokio::io::split(pod.compat());
+    let mut inward = std::pin::pin!(async {
+        // A pod that is gone says so the other way.
+        if one_way(&mut from_peer, &mut to_pod).await.is_ok() {
+            return Ok(());
+        }
+        tokio::io::copy(&mut from_peer, &mut tokio::io::sink())
+            .await
+            .map(drop)
+    });
+    let mut outward = std::pin::pin!(async {
+        let mut piece = vec![0; FIRST];
+        let end = loop {
+            let count = match from_pod.read(&mut piece[HEAD..]).await {
+                Ok(0) => break ENDED,
+                Ok(count) => count,
+                Err(error) if Drained::is_cause_of(&error) => break DRAINED,
+                Err(error) => return Err(error),
+            };
+            let length = u32::try_from(count).expect("a frame is truncated");
+            piece[..HEAD].copy_from_slice(&length.to_be_bytes());
+            to_peer.write_all(&piece[..HEAD + count]).await?;
+            to_peer.flush().await?;
+            grow(&mut piece, HEAD, count, HEAD + PIECE_MAX);
+        };
+        to_peer.write_all(&end.to_be_bytes()).await?;
+        to_peer.shutdown().await?;
+        Ok(end)
+    });
+    tokio::select! {
+        ended = &mut inward => {
+            ended?;
+            outward.await.map(drop)
+        }
+        ended = &mut outward => match ended? {
+            DRAINED => timeout(LINGER, inward).await.unwrap_or(Ok(())),
+            _ => inward.await,
+        },
+    }
+}
+
+/// The dialing side of the connection.
+#[derive(Debug)]
+pub(super) struct Tunnel<S> {
+    stream: S,
+    head: [u8; HEAD],
+    step: Step,
+}
+
+/// The next expected part of the pod's stream.
+#[derive(Clone, Copy, Debug)]
+enum Step {
+    /// A length prefix, with the number of bytes read so far.
+    Head(usize),
+    /// A piece, with its remaining bytes.
+    Piece(usize),
+    Ended,
+    Drained,
+}
+
+impl<S> Tunnel<S> {
+    pub(super) fn new(stream: S) -> Self {
+        Self {
+            stream,
+            head: [0; HEAD],
+            step: Step::Head(0),
+        }
+    }
+}
+
+impl<S: AsyncRead + Unpin> futures_io::AsyncRead for Tunnel<S> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &mut [u8],
+    ) -> Poll<io::Result<usize>> {
+        let this = self.get_mut();
+        loop {
+            let mut buffer = match this.step {
+                Step::Ended => return Poll::Ready(Ok(0)),
+                Step::Drained => return Poll::Ready(Err(Drained.into())),
+                Step::Head(have) => ReadBuf::new(&mut this.head[have..]),
+                Step::Piece(rest) => {
+                    let room = bytes.len().min(rest);
+                    ReadBuf::new(&mut bytes[..room])
+                }
+            };
+            if buffer.capacity() == 0 {
+                return Poll::Ready(Ok(0));
+            }
+            ready!(Pin::new(&mut this.stream).poll_read(cx, &mut buffer))?;
+            let count = buffer.filled().len();
+            if count == 0 {
+                let why = "the connection to the pod's member broke";
+                return Poll::Ready(Err(io::Error::new(io::ErrorKind::UnexpectedEof, why)));
+            }
+            this.step = match this.step {
+                Step::Piece(rest) => {
+                    this.step = if count == rest {
+                        Step::Head(0)
+                    } else {
+                        Step::Piece(rest - count)
+                    };
+                    return Poll::Ready(Ok(count));
+                }
+                Step::Head(have) if have + count < HEAD => Step::Head(have + count),
+                _ => match u32::from_be_bytes(this.head) {
+                    ENDED => Step::Ended,
+                    DRAINED => Step::Drained,
+                    length => match usize::try_from(length) {
+                        Ok(length) if length <= PIECE_MAX => Step::Piece(length),
+                        _ => return Poll::Ready(Err(io::ErrorKind::InvalidData.into())),
+                    },
+                },
+            };
+        }
+    }
+}
+
+impl<S: AsyncWrite + Unpin> futures_io::AsyncWrite for Tunnel<S> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        if matches!(self.step, Step::Drained) {
+            return Poll::Ready(Err(Drained.into()));
+        }
+        Pin::new(&mut self.stream).poll_write(cx, bytes)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(cx)
+    }
+
+    fn poll_close(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+    use std::sync::atomic::{AtomicBool, Ordering};
+
+    use tokio::io::DuplexStream;
+    use tokio_util::compat::{Compat, TokioAsyncReadCompatExt as _};
+
+    use super::*;
+
+    /// A pod's stream that ends with `Drained` if the flag is set.
+    struct Pod(ByteStream, Arc<AtomicBool>);
+
+    impl futures_io::AsyncRead for Pod {
+        fn poll_read(
+            mut self: Pin<&mut Self>,
+            cx: &mut Context<'_>,
+            bytes: &mut [u8],
+        ) -> Poll<io::Result<usize>> {
+            match ready!(self.0.as_mut().poll_read(cx, bytes)) {
+                Ok(0) if self.1.load(Ordering::Relaxed) => Poll::Ready(Err(Drained.into())),
+                read => Poll::Ready(read),
+            }
+        }
+    }
+
+    impl futures_io::AsyncWrite for Pod {
+        fn poll_write(
+            mut self: Pin<&mut Self>,
+            cx: &mut Context<'_>,
+            bytes: &[u8],
+        ) -> Poll<io::Result<usize>> {
+            self.0.as_mut().poll_write(cx, bytes)
+        }
+
+        fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+            self.0.as_mut().poll_flush(cx)
+        }
+
+        fn poll_close(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+            self.0.as_mut().poll_close(cx)
+        }
+    }
+
+    struct Ends {
+        client: Compat<Tunnel<DuplexStream>>,
+        pod: DuplexStream,
+        drains: Arc<AtomicBool>,
+        carrying: tokio::task::JoinHandle<io::Result<()>>,
+    }
+
+    fn connected() -> Ends {
+        let (near, far) = tokio::io::duplex(64);
+        let (pod, theirs) = tokio::io::duplex(64);
+        let drains = Arc::<AtomicBool>::default();
+        let carrying = tokio::spawn(carry(
+            far,
+            Box::pin(Pod(Box::pin(theirs.compat()), Arc::clone(&drains))),
+        ));
+        Ends {
+            client: Tunnel::new(near).compat(),
+            pod,
+            drains,
+            carrying,
+        }
+    }
+
+    #[tokio::test]
+    async fn bytes_go_both_ways_and_each_way_ends_by_itself() {
+        let Ends {
+            mut client,
+            mut pod,
+            carrying,
+            ..
+        } = connected();
+        client.write_all(b"a question").await.unwrap();
+        client.shutdown().await.unwrap();
+        let mut asked = String::new();
+        pod.read_to_string(&mut asked).await.unwrap();
+        assert_eq!(asked, "a question");
+        let answer = "an answer ".repeat(10_000);
+        let (sent, read) = tokio::join!(
+            async {
+                pod.write_all(answer.as_bytes()).await?;
+                pod.shutdown().await
+            },
+            async {
+                let mut read = String::new();
+                client.read_to_string(&mut read).await.map(|_| read)
+            }
+        );
+        sent.unwrap();
+        assert_eq!(read.unwrap(), answer);
+        carrying.await.unwrap().unwrap();
+    }
+
+    #[tokio::test]
+    async fn a_service_that_ends_before_it_begins_is_told_from_one_that_closes() {
+        let Ends {
+            mut client,
+            mut pod,
+            drains,
+            carrying,
+        } = connected();
+        pod.write_all(b"first").await.unwrap();
+        let mut first = [0; 5];
+        client.read_exact(&mut first).await.unwrap();
+        drains.store(true, Ordering::Relaxed);
+        // An unread request neither breaks the connection nor hides the end marker.
+        drop(pod);
+        client.write_all(&[0; 1000]).await.unwrap();
+        let error = client.read(&mut first).await.unwrap_err();
+        assert!(Drained::is_cause_of(&error), "{error}");
+        assert!(Drained::is_cause_of(
+            &client.write(b"more").await.unwrap_err()
+        ));
+        drop(client);
+        carrying.await.unwrap().unwrap();
+    }
+
+    #[tokio::test]
+    async fn a_machine_that_is_gone_is_no_end_of_what_its_pod_said() {
+        let Ends {
+            mut client,
+            mut pod,
+            carrying,
+            ..
+        } = connected();
+        pod.write_all(b"half of").await.unwrap();
+        let mut half = [0; 7];
+        client.read_exact(&mut half).await.unwrap();
+        carrying.abort();
+        assert_eq!(
+            client.read(&mut half).await.unwrap_err().kind(),
+            io::ErrorKind::UnexpectedEof
+        );
+    }
+}

@@ -1,0 +1,25 @@
+//! What every part of a running member shares: its replica of the state, its clock, its metrics and
+//! the error type.
+//!
+//! Read the modules in this order:
+//!
+//! | module | holds |
+//! | --- | --- |
+//! | `replica`, `inbox` | reads and proposals from any thread, and the queues of the control loop behind them |
+//! | `clock` | the system's clock, or a virtual one |
+//! | `supervisor` | how a member stops after a fault or its removal |
+//! | `reconciler` | the loop that runs a controller which needs IO |
+//! | `settings`, `member_file` | the cluster-wide settings, and the member's identity on disk |
+//! | `metrics`, `error` | the Prometheus metrics, and the library's error type |
+
+pub mod clock;
+mod error;
+pub mod inbox;
+pub mod member_file;
+pub mod metrics;
+pub mod reconciler;
+pub mod replica;
+pub mod settings;
+pub mod supervisor;
+
+pub use error::{ClusterResult, Error, ErrorKind, Location};

@@ -1,0 +1,104 @@
+//! The driver of the controllers that need IO: the signer, volumes, copies of images, starts from
+//! zero, and the aggregator's checks and sweeps.
+//!
+//! A [`MemberManager`] decides for each. This loop gives it views and time, and does its jobs.
+
+use std::sync::Arc;
+
+use coracle_api::ObjectKey;
+use coracle_engine::member_controller::{
+    Context, Input, Job, MemberController, MemberManager, Output,
+};
+use coracle_network::Api;
+use coracle_store::View;
+use futures_util::future::Either;
+use futures_util::stream::{FuturesUnordered, Stream};
+use futures_util::{FutureExt as _, StreamExt as _};
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+use tracing::Instrument as _;
+
+use crate::metrics::Metrics;
+use crate::replica::Replica;
+
+/// The handles of a member that such a controller uses.
+#[derive(Debug)]
+pub struct Reconciler {
+    views: watch::Receiver<View>,
+    leads: watch::Receiver<bool>,
+    api: Arc<dyn Api>,
+    metrics: Arc<Metrics>,
+    shutdown: CancellationToken,
+}
+
+impl Reconciler {
+    pub fn new(replica: &Replica, api: Arc<dyn Api>, metrics: &Arc<Metrics>) -> Self {
+        let views = replica.views.clone();
+        let leads = replica.leads.clone();
+        let shutdown = replica.shutdown.clone();
+        Self {
+            views,
+            leads,
+            api,
+            metrics: Arc::clone(metrics),
+            shutdown,
+        }
+    }
+
+    /// Runs a controller until the member stops. `wanted` has the keys that no watch gives, and
+    /// `call` does the controller's IO.
+    pub async fn run<C: MemberController, Calling: Future<Output = C::Answer>>(
+        self,
+        controller: C,
+        wanted: impl Stream<Item = ObjectKey>,
+        call: impl Fn(C::Call) -> Calling,
+    ) {
+        let Self {
+            mut views,
+            mut leads,
+            api,
+            metrics,
+            shutdown,
+        } = self;
+        let mut manager = MemberManager::new(controller);
+        let mut jobs = FuturesUnordered::new();
+        let mut wanted = std::pin::pin!(wanted);
+        let mut input = Input::Wake;
+        let is_watching = !C::watches().is_empty();
+        loop {
+            let view = views.borrow_and_update().clone();
+            let now = api.now();
+            let context = Context {
+                view: &view,
+                now,
+                leads: *leads.borrow_and_update(),
+            };
+            for Output { key, job, span } in manager.step(context, input) {
+                let doing = match job {
+                    Job::Request(request) => {
+                        Either::Left(api.respond(*request).map(|to| Input::Responded(key, to)))
+                    }
+                    Job::Call(asked) => {
+                        Either::Right(call(asked).map(|answer| Input::Answered(key, answer)))
+                    }
+                };
+                jobs.push(doing.instrument(span));
+            }
+            drop(view);
+            metrics.queue(C::NAME, manager.statistics());
+            let wait = manager
+                .next_wakeup()
+                .map(|at| at.saturating_since(now.mono));
+            let has_news = manager.news();
+            input = tokio::select! {
+                biased;
+                () = shutdown.cancelled() => return,
+                Some(result) = jobs.next() => result,
+                Some(key) = wanted.next() => Input::Wanted(key),
+                Ok(()) = leads.changed() => Input::Wake,
+                true = async { views.wait_for(has_news).await.is_ok() }, if is_watching => Input::Wake,
+                () = tokio::time::sleep(wait.unwrap_or_default()), if wait.is_some() => Input::Wake,
+            };
+        }
+    }
+}

@@ -1,0 +1,426 @@
+//! A member's replica of the state, as other threads see it: the brain's published values, reads
+//! and proposals.
+//!
+//! The machines of `coracle-engine` decide what a read or a proposal waits for. This file only
+//! waits.
+
+use std::ops::ControlFlow;
+use std::sync::atomic::{AtomicU8, Ordering};
+use std::time::Duration;
+
+use coracle_api::Status;
+use coracle_base::{Instant, Now, wire};
+use coracle_engine::worker::{Call, Position};
+use coracle_engine::{
+    ControlPlane, Input, Interrupted, Proposal, ProposalOutcome, Published, QuorumLoss, Readiness,
+    Wait, Waited,
+};
+use coracle_raft::MemberId;
+use coracle_store::{Applied, Refused, Store, StoreOptions, Transaction, View};
+use tokio::sync::{oneshot, watch};
+use tokio_util::sync::CancellationToken;
+
+use crate::clock::Clock;
+use crate::inbox::{
+    Message, {self},
+};
+
+/// How long a member that stops waits for another one to lead.
+const HAND_OVER_WAIT: Duration = Duration::from_secs(1);
+
+/// The result of apply, or the answer to give without one.
+type Proposed = Result<Result<Applied, Refused>, Status>;
+
+/// The handle to a member's brain.
+#[derive(Debug)]
+pub struct Replica {
+    pub clock: Clock,
+    pub brain: inbox::Sender,
+    /// The published views. Empty until the member is current, and closed when its brain ends.
+    pub views: watch::Receiver<View>,
+    /// The views that route this member's traffic. Unlike `views`, they have the stored state while
+    /// a starting member finds no majority.
+    pub local_views: watch::Receiver<View>,
+    /// Whether this member leads and its controllers run.
+    pub leads: watch::Receiver<bool>,
+    /// Cancelled when this member stops.
+    pub shutdown: CancellationToken,
+    /// Whether the member is a worker. Its views have only its own objects, and it writes with
+    /// [`Self::call`].
+    pub is_worker: bool,
+    readiness: AtomicU8,
+    quorum_loss: watch::Sender<Option<QuorumLoss>>,
+    last: watch::Sender<Last>,
+}
+
+/// The newest state of a member, whether or not it has heard a leader since its start.
+#[derive(Debug)]
+struct Last {
+    view: View,
+    leader: Option<MemberId>,
+    voters: Vec<MemberId>,
+}
+
+/// The brain's ends of the channels that close with it.
+#[derive(Debug)]
+pub struct Publisher {
+    views: watch::Sender<View>,
+    local_views: watch::Sender<View>,
+    leads: watch::Sender<bool>,
+}
+
+impl Publisher {
+    /// Publishes the state of the control plane after a step.
+    pub fn publish(&self, replica: &Replica, plane: &ControlPlane) {
+        let leads = plane.is_leading();
+        self.leads
+            .send_if_modified(|current| std::mem::replace(current, leads) != leads);
+        let loss = plane.quorum_loss();
+        replica
+            .quorum_loss
+            .send_if_modified(|current| std::mem::replace(current, loss.cloned()).as_ref() != loss);
+        replica.last.send_if_modified(|last| {
+            follow(&mut last.view, plane.view());
+            last.leader = plane.leader();
+            last.voters.clone_from(&plane.membership().voters);
+            // Nothing waits for this value.
+            false
+        });
+        if plane.current_view().is_some() || loss.is_some() {
+            self.local_views
+                .send_if_modified(|current| follow(current, plane.view()));
+        }
+        if let Some(view) = plane.current_view() {
+            self.views.send_if_modified(|current| follow(current, view));
+        }
+        // The readiness lets requests skip the read barrier, so it follows the view.
+        replica
+            .readiness
+            .store(plane.readiness() as u8, Ordering::Release);
+    }
+
+    /// Publishes a worker's objects, with the position of the full member that it follows, or the
+    /// reason why it follows none.
+    pub fn publish_mirror(
+        &self,
+        replica: &Replica,
+        view: &View,
+        source: Result<&Position, QuorumLoss>,
+    ) {
+        let position = source.as_ref().ok().copied();
+        let loss = source.err();
+        replica
+            .quorum_loss
+            .send_if_modified(|current| std::mem::replace(current, loss) != *current);
+        replica.last.send_modify(|last| {
+            follow(&mut last.view, view);
+            last.leader = position.and_then(|position| position.leader);
+            if let Some(position) = position {
+                last.voters.clone_from(&position.voters);
+            }
+        });
+        self.local_views
+            .send_if_modified(|current| follow(current, view));
+        if position.is_some() {
+            self.views.send_if_modified(|current| follow(current, view));
+            replica
+                .readiness
+                .store(Readiness::Current as u8, Ordering::Release);
+        }
+    }
+}
+
+/// Whether a view is the cluster's state, and not the empty one of a starting member.
+pub fn has_state(view: &View) -> bool {
+    view.total_bytes() > 0
+}
+
+/// Replaces a view of another revision, and returns whether it did.
+fn follow(current: &mut View, newest: &View) -> bool {
+    let changed = current.revision() != newest.revision();
+    if changed {
+        *current = newest.clone();
+    }
+    changed
+}
+
+impl Published for Replica {
+    fn readiness(&self) -> Readiness {
+        let stored = self.readiness.load(Ordering::Acquire);
+        [Readiness::Current, Readiness::Alone]
+            .into_iter()
+            .find(|one| *one as u8 == stored)
+            .unwrap_or(Readiness::Starting)
+    }
+
+    fn view(&self) -> View {
+        Self::view(self)
+    }
+
+    fn last_view(&self) -> View {
+        self.last.borrow().view.clone()
+    }
+
+    fn quorum_loss(&self) -> Option<QuorumLoss> {
+        self.quorum_loss.borrow().clone()
+    }
+}
+
+impl Replica {
+    /// The replica of a brain that has not stepped yet.
+    pub fn new(
+        clock: Clock,
+        brain: inbox::Sender,
+        shutdown: CancellationToken,
+    ) -> (Self, Publisher) {
+        let empty = Store::new(StoreOptions::default()).view();
+        let views = watch::channel(empty.clone());
+        let local_views = watch::channel(empty.clone());
+        let leads = watch::channel(false);
+        let replica = Self {
+            clock,
+            brain,
+            views: views.1,
+            local_views: local_views.1,
+            leads: leads.1,
+            shutdown,
+            is_worker: false,
+            readiness: AtomicU8::new(Readiness::Starting as u8),
+            quorum_loss: watch::Sender::new(None),
+            last: watch::Sender::new(Last {
+                view: empty,
+                leader: None,
+                voters: Vec::new(),
+            }),
+        };
+        (
+            replica,
+            Publisher {
+                views: views.0,
+                local_views: local_views.0,
+                leads: leads.0,
+            },
+        )
+    }
+
+    /// The time.
+    pub fn now(&self) -> Now {
+        self.clock.now()
+    }
+
+    /// The newest published view.
+    pub fn view(&self) -> View {
+        self.views.borrow().clone()
+    }
+
+    /// The newest of [`Self::local_views`].
+    pub fn local_view(&self) -> View {
+        self.local_views.borrow().clone()
+    }
+
+    /// Whether this member has caught up since its start. Ask before [`Self::view`], which is empty
+    /// until then.
+    pub fn is_current(&self) -> bool {
+        self.readiness() != Readiness::Starting
+    }
+
+    /// Refuses on a worker what needs the cluster's keys or its whole state.
+    pub fn check_is_full(&self) -> Result<(), Status> {
+        let message = "this machine is a worker, which only runs pods; use a member that joined without --worker";
+        if self.is_worker {
+            Err(Status::failure(
+                403,
+                Some(coracle_api::Reason::Forbidden),
+                message,
+            ))
+        } else {
+            Ok(())
+        }
+    }
+
+    /// The leader that this member knows of, and the voters.
+    pub fn leader_and_voters(&self) -> (Option<MemberId>, Vec<MemberId>) {
+        let last = self.last.borrow();
+        (last.leader, last.voters.clone())
+    }
+
+    /// The member's Raft status; `None` when its brain has ended.
+    pub async fn status(&self) -> Option<coracle_raft::Status> {
+        let (reply, status) = oneshot::channel();
+        self.brain.send(Message::Status(reply)).await;
+        status.await.ok()
+    }
+
+    /// Transfers the leadership before this member stops, and waits at most a second for it. That
+    /// spares the cluster an election timeout.
+    pub async fn hand_over(&self) {
+        let mut leads = self.leads.clone();
+        let has_heir = |status: coracle_raft::Status| {
+            status
+                .peers
+                .iter()
+                .any(|peer| peer.active && status.membership.voters.contains(&peer.id))
+        };
+        if !*leads.borrow()
+            || self.shutdown.is_cancelled()
+            || !self.status().await.is_some_and(has_heir)
+        {
+            return;
+        }
+        if self.brain.send(Input::HandOver).await {
+            let _ = tokio::time::timeout(HAND_OVER_WAIT, leads.wait_for(|leads| !*leads)).await;
+        }
+    }
+
+    /// Waits until the view has everything that was acknowledged before now.
+    pub async fn read(&self) -> Result<(), Status> {
+        if !self.readiness().needs_barrier() {
+            return Ok(());
+        }
+        self.barrier().await.map_err(|why| why.read_status())
+    }
+
+    /// Has a full member answer a worker's call. Afterwards the view has the call's effect.
+    pub async fn call<T: serde::de::DeserializeOwned>(&self, call: Call) -> Result<T, Status> {
+        let (reply, answer) = oneshot::channel();
+        self.brain.send(Message::Call(call, reply)).await;
+        wire::decode(&answer.await.map_err(|_| stopping())??).map_err(Status::internal)
+    }
+
+    /// Proposes a transaction once.
+    pub async fn propose(&self, transaction: Transaction) -> Proposed {
+        self.finish(Proposal::once(self, self.now().mono, transaction))
+            .await
+    }
+
+    /// Proposes a transaction, and again when it certainly had no effect.
+    pub async fn propose_to_a_leader(&self, transaction: Transaction) -> Proposed {
+        self.finish(Proposal::retrying(self, self.now().mono, transaction))
+            .await
+    }
+
+    async fn finish(
+        &self,
+        (mut proposal, mut step): (Proposal, ControlFlow<Proposed, Wait>),
+    ) -> Proposed {
+        self.check_is_full()?;
+        loop {
+            step = match step {
+                ControlFlow::Continue(wait) => proposal.resume(self, self.wait(wait).await),
+                ControlFlow::Break(result) => return result,
+            };
+        }
+    }
+
+    /// Carries out the wait of a request or a proposal.
+    pub async fn wait(&self, wait: Wait) -> Waited {
+        match wait {
+            Wait::Read => Waited::Read(self.barrier().await),
+            Wait::Submit { transaction, until } => {
+                let submitted = self.submit(transaction).await;
+                Waited::Submitted(self.outcome(submitted, until).await)
+            }
+            Wait::SubmitAll {
+                transactions,
+                until,
+            } => {
+                let mut submitted = Vec::with_capacity(transactions.len());
+                for transaction in transactions {
+                    submitted.push(self.submit(transaction).await);
+                }
+                let mut outcomes = Vec::with_capacity(submitted.len());
+                for one in submitted {
+                    outcomes.push(self.outcome(one, until).await);
+                }
+                Waited::SubmittedAll(outcomes)
+            }
+            Wait::Revision { revision, until } => {
+                let mut views = self.views.clone();
+                let reached = self
+                    .clock
+                    .timeout_at(until, views.wait_for(|view| view.revision() >= revision))
+                    .await;
+                Waited::Revision {
+                    reached: matches!(reached, Some(Ok(_))),
+                }
+            }
+        }
+    }
+
+    async fn barrier(&self) -> Result<(), Interrupted> {
+        if self.is_worker {
+            let failed = |_| {
+                self.quorum_loss()
+                    .map_or(Interrupted::TimedOut, Interrupted::QuorumLost)
+            };
+            return self.call(Call::Read).await.map_err(failed);
+        }
+        let (reply, readable) = oneshot::channel();
+        if !self.brain.send(Message::Read(reply)).await {
+            return Err(Interrupted::Closed);
+        }
+        tokio::select! {
+            readable = readable => readable.unwrap_or(Err(Interrupted::Stopped)),
+            lost = self.quorum_lost() => Err(lost),
+            () = self.shutdown.cancelled() => Err(Interrupted::Stopped),
+        }
+    }
+
+    /// `None`: the brain has ended.
+    async fn submit(&self, transaction: Transaction) -> Option<oneshot::Receiver<ProposalOutcome>> {
+        let (reply, outcome) = oneshot::channel();
+        self.brain
+            .send(Message::Submit(transaction, reply))
+            .await
+            .then_some(outcome)
+    }
+
+    async fn outcome(
+        &self,
+        submitted: Option<oneshot::Receiver<ProposalOutcome>>,
+        until: Instant,
+    ) -> Result<ProposalOutcome, Interrupted> {
+        let outcome = submitted.ok_or(Interrupted::Closed)?;
+        tokio::select! {
+            biased;
+            outcome = self.clock.timeout_at(until, outcome) => {
+                outcome.ok_or(Interrupted::TimedOut)?.map_err(|_| Interrupted::Stopped)
+            }
+            lost = self.quorum_lost() => Err(lost),
+        }
+    }
+
+    /// Waits until this member reaches no majority.
+    async fn quorum_lost(&self) -> Interrupted {
+        let mut losses = self.quorum_loss.subscribe();
+        // The sender lives as long as `self`, so the wait cannot fail.
+        let loss = losses
+            .wait_for(Option::is_some)
+            .await
+            .ok()
+            .and_then(|loss| loss.clone());
+        loss.map_or(Interrupted::Stopped, Interrupted::QuorumLost)
+    }
+}
+
+/// The answer of a member that stops, to a request that has changed nothing.
+pub fn stopping() -> Status {
+    Interrupted::Closed.read_status()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_write_that_a_stopping_member_has_taken_is_not_offered_a_retry() {
+        let (brain, mut inbox) = inbox::Inbox::open();
+        let (replica, _) = Replica::new(Clock::system(), brain, CancellationToken::new());
+        let (proposed, ()) = tokio::join!(replica.propose(Transaction::default()), async {
+            drop(inbox.recv().await);
+        });
+        let status = proposed.expect_err("the brain has ended");
+        assert_eq!(status.code, 504);
+        assert!(status.details.is_none());
+    }
+}

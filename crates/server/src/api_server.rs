@@ -1,0 +1,293 @@
+//! A member's API server without its transport: it steps a [`RequestHandler`] for each request, and
+//! makes the handler's callouts.
+
+use std::sync::{Arc, Mutex};
+
+use coracle_api::annotations::scale_to_zero::{IDLE_TIMES_PATH, IdleTimes};
+use coracle_api::{Request, Response, Status};
+use coracle_apiserver::{Callout, Heartbeats, ServerOptions, TunnelSpec};
+use coracle_base::Rng;
+use coracle_credentials::auth::Authenticator;
+use coracle_credentials::keyring::changes::TokenPublisher;
+use coracle_credentials::keyring::{Credential, Keyring};
+use coracle_engine::worker::{Call, is_own_pod};
+use coracle_engine::{Answer, Published, RequestHandler, Step, Wait, Waited};
+use coracle_network::DataPlane;
+use coracle_network::traffic::ServiceTraffic;
+use coracle_node_driver::image_copies::Copies;
+use coracle_node_driver::key_values::KeyValues;
+use coracle_node_driver::node::{MemberApi, Nodes};
+use coracle_node_driver::volumes::Volumes;
+use coracle_peers::Peers;
+use coracle_peers::transfer::Link;
+use coracle_raft::MemberId;
+use coracle_replica::replica::Replica;
+use futures_util::future::BoxFuture;
+
+use crate::extensions::Extensions;
+use crate::http::fair::Turn;
+
+/// Answers the requests of clients, nodes and controllers.
+#[derive(Debug)]
+pub struct ApiServer {
+    pub replica: Arc<Replica>,
+    pub options: Arc<ServerOptions>,
+    pub heartbeats: Heartbeats,
+    pub rng: Arc<Mutex<Rng>>,
+    pub keyring: Arc<Keyring>,
+    pub authenticator: Authenticator,
+    /// The client for webhooks and aggregated API servers, and the ways to their pods.
+    pub extensions: Extensions,
+    pub data_plane: Arc<DataPlane>,
+    pub key_values: Arc<KeyValues>,
+    /// The sources of the metrics API.
+    pub nodes: Arc<Nodes>,
+    pub peers: Arc<Peers>,
+}
+
+impl ApiServer {
+    /// A generator of its own for one request or task.
+    pub fn fork_rng(&self) -> Rng {
+        self.rng
+            .lock()
+            .expect("nothing panics while it draws")
+            .fork()
+    }
+
+    fn link(&self) -> Link {
+        let remote = Arc::clone(&self.peers);
+        Link {
+            node: self.data_plane.node.clone(),
+            replica: Arc::clone(&self.replica),
+            remote,
+        }
+    }
+
+    /// The imported images of the cluster, as this member reaches them.
+    pub fn copies(&self) -> Copies {
+        Copies {
+            link: self.link(),
+            nodes: Arc::clone(&self.nodes.images),
+        }
+    }
+
+    /// The files of the cluster's local volumes, as this member reaches them.
+    pub fn volumes(&self) -> Volumes {
+        Volumes {
+            link: self.link(),
+            nodes: Arc::clone(&self.nodes.volumes),
+        }
+    }
+
+    /// The publisher of this member's token.
+    pub fn token_publisher(&self, id: MemberId) -> TokenPublisher {
+        TokenPublisher {
+            id,
+            keyring: Arc::clone(&self.keyring),
+            replica: Arc::clone(&self.replica),
+        }
+    }
+
+    /// Takes a request to its end, or to the stream that it turns into. `turn` is the slot that a
+    /// client over a socket holds.
+    pub(crate) async fn answer(&self, request: Request, turn: Option<&mut Turn>) -> Answer {
+        self.answer_from(&*self.replica, request, None, turn).await
+    }
+
+    /// The same for a client. Its writes count only while the cluster accepts its credential.
+    pub(crate) fn answer_client(
+        &self,
+        credential: Option<&Credential>,
+        request: Request,
+        turn: Option<&mut Turn>,
+    ) -> impl Future<Output = Answer> {
+        self.run(&*self.replica, request, (None, credential), turn)
+    }
+
+    /// [`Self::answer`] over the views of `member`. A request with a `term` is one of the control
+    /// plane.
+    pub(crate) fn answer_from(
+        &self,
+        member: &(impl Published + Sync),
+        request: Request,
+        term: Option<u64>,
+        turn: Option<&mut Turn>,
+    ) -> impl Future<Output = Answer> {
+        self.run(member, request, (term, None), turn)
+    }
+
+    async fn run(
+        &self,
+        member: &(impl Published + Sync),
+        request: Request,
+        (term, credential): (Option<u64>, Option<&Credential>),
+        mut turn: Option<&mut Turn>,
+    ) -> Answer {
+        let replica = &*self.replica;
+        let server = (&self.options, &self.heartbeats);
+        let (mut handler, mut step) = RequestHandler::start(
+            member,
+            server,
+            replica.now(),
+            request,
+            term,
+            self.fork_rng(),
+        );
+        loop {
+            let waited = match step {
+                Step::Done(answer) => return answer,
+                Step::Wait(mut wait) => {
+                    if let Some(Err(status)) =
+                        credential.map(|credential| self.guard(&mut wait, credential))
+                    {
+                        return Answer::Response(status.into());
+                    }
+                    replica.wait(wait).await
+                }
+                Step::Call(Callout::Usage) => Waited::Called(Ok(self.usage().await)),
+                Step::Call(Callout::Webhooks(calls)) => {
+                    match self.call_webhooks(&calls, turn.as_deref_mut()).await {
+                        Ok(outcomes) => Waited::Webhooks(outcomes),
+                        Err(status) => return Answer::Response(status.into()),
+                    }
+                }
+                Step::Call(callout) => Waited::Called(self.authenticator.answer(callout)),
+            };
+            step = handler.resume(member, replica.now(), waited);
+        }
+    }
+
+    /// Makes a write fail behind a revocation that this member has not applied yet. A write passes
+    /// no read barrier, so a member that wakes from sleep would otherwise forward the writes of
+    /// revoked credentials.
+    fn guard(&self, wait: &mut Wait, credential: &Credential) -> Result<(), Status> {
+        let transactions = match wait {
+            Wait::Submit { transaction, .. } => std::slice::from_mut(transaction),
+            Wait::SubmitAll { transactions, .. } => transactions.as_mut_slice(),
+            Wait::Read | Wait::Revision { .. } => return Ok(()),
+        };
+        let trust = self.keyring.trust();
+        trust.check(credential)?;
+        if self.replica.readiness().needs_barrier() {
+            for transaction in transactions {
+                transaction.preconditions.push(trust.no_newer_revocation());
+            }
+        }
+        Ok(())
+    }
+
+    /// The usage of the cluster's nodes, this process's first.
+    async fn usage(&self) -> serde_json::Value {
+        let mut usages = self.nodes.usage.all();
+        let others = self.peers.usage().await;
+        let view = self.replica.view();
+        for mut usage in others {
+            // A worker must not steer the autoscalers of other nodes' pods.
+            usage
+                .containers
+                .retain(|container| is_own_pod(&view, &usage.node, &container.pod));
+            usages.push(usage);
+        }
+        serde_json::json!(usages)
+    }
+
+    /// Answers a request that must end in a whole response: those of nodes.
+    ///
+    /// The box keeps the request's large future out of each caller, an embedding program included.
+    pub fn respond(&self, request: Request) -> BoxFuture<'_, Response> {
+        if self.replica.is_worker {
+            return Box::pin(async move {
+                let answer = self
+                    .replica
+                    .call::<(u16, bytes::Bytes)>(Call::Request(request.into()))
+                    .await;
+                answer.map_or_else(Response::from, |(code, body)| Response::json(code, body))
+            });
+        }
+        Box::pin(async move { self.answer(request, None).await.into_response() })
+    }
+
+    /// The same for a request of the control plane: its transactions count in the term of its lead
+    /// only.
+    pub async fn respond_in_term(&self, request: Request, term: u64) -> Response {
+        if request.path == IDLE_TIMES_PATH {
+            return self.idle_times().await;
+        }
+        let read = (request.method == coracle_api::Method::Get).then(|| request.clone());
+        match (
+            self.answer_from(&*self.replica, request, Some(term), None)
+                .await,
+            read,
+        ) {
+            (Answer::Tunnel(TunnelSpec::Aggregated { backend, .. }), Some(read)) => {
+                self.read_aggregated(backend, &read).await
+            }
+            (answer, _) => answer.into_response(),
+        }
+    }
+
+    /// The traffic through all members, and whether every living member has answered.
+    pub(crate) async fn traffic(&self) -> (Vec<ServiceTraffic>, bool) {
+        let others = self.peers.traffic().await;
+        let is_complete = others.iter().all(Option::is_some);
+        (
+            others
+                .into_iter()
+                .flatten()
+                .flatten()
+                .chain(self.data_plane.traffic.report())
+                .collect(),
+            is_complete,
+        )
+    }
+
+    /// Answers the controller of scale to zero with [`IdleTimes`]. 503 if a living member does not
+    /// answer; then nothing stops.
+    async fn idle_times(&self) -> Response {
+        let (reports, true) = self.traffic().await else {
+            return Status::failure(503, None, "a member did not report its traffic").into();
+        };
+        let mut times = IdleTimes::new();
+        for ServiceTraffic {
+            namespace,
+            name,
+            idle,
+            ..
+        } in reports
+        {
+            let least = times
+                .entry(namespace)
+                .or_default()
+                .entry(name)
+                .or_insert(idle);
+            *least = idle.min(*least);
+        }
+        Response::json(200, serde_json::json!(times).to_string())
+    }
+}
+
+impl MemberApi for ApiServer {
+    fn replica(&self) -> &Arc<Replica> {
+        &self.replica
+    }
+
+    fn keyring(&self) -> &Keyring {
+        &self.keyring
+    }
+
+    fn nodes(&self) -> &Nodes {
+        &self.nodes
+    }
+
+    fn copies(&self) -> Copies {
+        self.copies()
+    }
+
+    fn fork_rng(&self) -> Rng {
+        self.fork_rng()
+    }
+
+    fn respond(&self, request: Request) -> BoxFuture<'_, Response> {
+        self.respond(request)
+    }
+}

@@ -1,0 +1,264 @@
+//! Calls of webhooks and of aggregated API servers. `coracle-apiserver` builds the requests and
+//! judges the answers.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use coracle_api::{Body, Reason, Request, Response, Status};
+use coracle_apiserver::extension::aggregator::{Backend, FRONT_PROXY, Probe, Sweep};
+use coracle_apiserver::{TunnelSpec, WebhookCall, WebhookOutcome, WebhookScript};
+use coracle_credentials::keyring::Keyring;
+use coracle_credentials::tls;
+use coracle_engine::Answer;
+use coracle_engine::member_controller::{Availability, SweepCall, Sweeper};
+use coracle_network::extension::{Client, Server, name_user};
+use coracle_replica::clock::Clock;
+use coracle_replica::reconciler::Reconciler;
+use coracle_replica::replica::stopping;
+use futures_util::future::join_all;
+use futures_util::stream;
+use http::header::{ACCEPT, CONTENT_TYPE, USER_AGENT};
+use rcgen::{CertificateParams, ExtendedKeyUsagePurpose};
+use rustls::sign::CertifiedKey;
+
+use crate::api_server::ApiServer;
+use crate::http::fair::{PriorityLevels, Turn};
+use crate::limits::Limits;
+
+/// How many times as many requests may wait for webhooks as may run.
+const WAITING_FACTOR: usize = 4;
+
+/// A member's client and credentials for calls to other servers.
+#[derive(Debug)]
+pub struct Extensions {
+    pub(crate) client: Client,
+    /// The turns of requests that wait for a webhook. They give up their ordinary turn, so that a
+    /// webhook that hangs does not hold up the request that removes it.
+    waiting: PriorityLevels,
+    scripts: BTreeMap<String, WebhookScript>,
+    keyring: Arc<Keyring>,
+    /// The front proxy's certificate, and the generation of the keys that signed it.
+    front_proxy: Mutex<Option<(Arc<CertifiedKey>, u64)>>,
+}
+
+impl Extensions {
+    pub fn new(
+        limits: &Limits,
+        scripts: BTreeMap<String, WebhookScript>,
+        keyring: Arc<Keyring>,
+    ) -> Self {
+        Self {
+            client: Client::default(),
+            waiting: PriorityLevels::new(&Limits {
+                requests: limits.requests.saturating_mul(WAITING_FACTOR),
+                requests_per_client: limits.requests_per_client.saturating_mul(WAITING_FACTOR),
+                waiting_per_client: 0,
+                ..limits.clone()
+            }),
+            scripts,
+            keyring,
+            front_proxy: Mutex::default(),
+        }
+    }
+
+    /// An aggregated API server, with the certificate that the front proxy shows to it.
+    pub(crate) fn server(&self, backend: Backend) -> Result<Server, Status> {
+        let mut kept = self
+            .front_proxy
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        let identity = self.keyring.identity();
+        let now = Clock::system().now().wall;
+        if kept.as_ref().is_none_or(|(signed, under)| {
+            *under != identity.generation() || tls::is_due(signed, now)
+        }) {
+            let mut params = CertificateParams::default();
+            params.distinguished_name = tls::name(FRONT_PROXY, None);
+            params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+            let authority = identity.front_proxy_authority();
+            let signed = tls::new_key()
+                .and_then(|key| authority.sign_own(&key, params, tls::CERTIFICATE_DAYS));
+            *kept = Some((
+                Arc::new(signed.map_err(Status::internal)?),
+                identity.generation(),
+            ));
+        }
+        let identity = kept.as_ref().map(|(signed, _)| Arc::clone(signed));
+        Ok(Server {
+            endpoint: backend.endpoint,
+            ca_bundle: backend.ca_bundle,
+            identity,
+        })
+    }
+}
+
+impl ApiServer {
+    /// Answers a controller's read from an aggregated API server, such as a metrics adapter. 503
+    /// where the server does not answer.
+    pub(crate) async fn read_aggregated(&self, backend: Backend, request: &Request) -> Response {
+        let outcome = self
+            .ask_aggregated(
+                backend,
+                request.clone(),
+                Probe::TIMEOUT,
+                Probe::ANSWER_BYTES_MAX,
+            )
+            .await;
+        outcome.unwrap_or_else(|why| {
+            Status::failure(503, Some(Reason::ServiceUnavailable), why).into()
+        })
+    }
+
+    /// Calls webhooks in parallel, and returns their outcomes in the same order.
+    ///
+    /// # Errors
+    ///
+    /// 429 when too many requests wait for webhooks, 503 when the member stops. No failure policy
+    /// may ignore these.
+    pub(crate) async fn call_webhooks(
+        &self,
+        calls: &[WebhookCall],
+        turn: Option<&mut Turn>,
+    ) -> Result<Vec<WebhookOutcome>, Status> {
+        if let Some(turn) = turn {
+            turn.move_to(&self.extensions.waiting).await?;
+        }
+        let outcomes = self
+            .replica
+            .shutdown
+            .run_until_cancelled(join_all(calls.iter().map(|one| call(self, one))))
+            .await;
+        outcomes
+            .filter(|_| !self.replica.shutdown.is_cancelled())
+            .ok_or_else(stopping)
+    }
+
+    /// Sends one of this server's own requests to an aggregated API server.
+    async fn ask_aggregated(
+        &self,
+        backend: Backend,
+        request: Request,
+        timeout: Duration,
+        bytes_max: usize,
+    ) -> WebhookOutcome {
+        let server = self
+            .extensions
+            .server(backend)
+            .map_err(|status| status.message)?;
+        let request = to_http(&request).map_err(|error| error.to_string())?;
+        let fetching = Box::pin(self.extensions.client.fetch(
+            &self.data_plane,
+            &server,
+            request,
+            bytes_max,
+        ));
+        tokio::time::timeout(timeout, fetching)
+            .await
+            .unwrap_or_else(|_| Err(WebhookCall::TIMED_OUT.into()))
+    }
+}
+
+/// Checks the availability of the aggregated API servers until the member stops.
+pub async fn check(api: Arc<ApiServer>, reconciler: Reconciler) {
+    let ask = |(backend, request)| {
+        api.ask_aggregated(backend, request, Probe::TIMEOUT, Probe::ANSWER_BYTES_MAX)
+    };
+    reconciler
+        .run(
+            Availability::new(Arc::clone(&api.options)),
+            stream::empty(),
+            ask,
+        )
+        .await;
+}
+
+/// Sweeps the aggregated API servers until the member stops.
+pub async fn sweep(api: Arc<ApiServer>, reconciler: Reconciler) {
+    reconciler
+        .run(Sweeper(Arc::clone(&api.options)), stream::empty(), |call| {
+            call_for_sweep(&api, call)
+        })
+        .await;
+}
+
+async fn call_for_sweep(api: &ApiServer, call: SweepCall) -> WebhookOutcome {
+    let SweepCall::Send(request) = call else {
+        return api
+            .replica
+            .read()
+            .await
+            .map(|()| Response::default())
+            .map_err(|status| status.message);
+    };
+    match api.answer(Request::clone(&request), None).await {
+        Answer::Response(response) => Ok(response),
+        Answer::Tunnel(TunnelSpec::Aggregated { backend, .. }) => {
+            api.ask_aggregated(backend, *request, Sweep::TIMEOUT, Sweep::ANSWER_BYTES_MAX)
+                .await
+        }
+        _ => Err("the APIService changed during the sweep".to_owned()),
+    }
+}
+
+fn to_http(request: &Request) -> Result<http::Request<bytes::Bytes>, http::Error> {
+    let escaped = |text: &str| coracle_api::codec::percent::encode(text, "/-._*");
+    let query: Vec<_> = request
+        .query
+        .iter()
+        .map(|(name, value)| format!("{name}={}", escaped(value)))
+        .collect();
+    let mut sent = http::Request::builder()
+        .method(format!("{:?}", request.method).to_uppercase().as_str())
+        .uri(format!("{}?{}", escaped(&request.path), query.join("&")).trim_end_matches('?'))
+        .header(
+            ACCEPT,
+            request.accept.as_deref().unwrap_or("application/json"),
+        )
+        .header(
+            CONTENT_TYPE,
+            request
+                .content_type
+                .as_deref()
+                .unwrap_or("application/json"),
+        )
+        .body(if let Body::Value(value) = &request.body {
+            value.to_string().into()
+        } else {
+            bytes::Bytes::new()
+        })?;
+    name_user(sent.headers_mut(), &request.user)?;
+    Ok(sent)
+}
+
+async fn call(api: &ApiServer, call: &WebhookCall) -> WebhookOutcome {
+    if let Some(script) = api.extensions.scripts.get(&call.name) {
+        let (took, outcome) = script.play(call);
+        if !took.is_zero() {
+            tokio::time::sleep(took).await;
+        }
+        return outcome;
+    }
+    let endpoint = call.client.endpoint.clone();
+    let ca_bundle = Some(call.client.ca_bundle.clone());
+    let server = Server {
+        endpoint,
+        ca_bundle,
+        identity: None,
+    };
+    let request = http::Request::post(call.path_and_query())
+        .header(CONTENT_TYPE, "application/json")
+        .header(ACCEPT, "application/json, */*")
+        .header(USER_AGENT, "kube-apiserver-admission")
+        .body(call.body.clone())
+        .map_err(|error| error.to_string())?;
+    let fetching = Box::pin(api.extensions.client.fetch(
+        &api.data_plane,
+        &server,
+        request,
+        call.answer_bytes_max,
+    ));
+    tokio::time::timeout(call.timeout, fetching)
+        .await
+        .unwrap_or_else(|_| Err(WebhookCall::TIMED_OUT.into()))
+}

@@ -1,0 +1,445 @@
+//! Faults of a client's requests and watches, as data. Tests build them, and administrators send
+//! the same as JSON.
+//!
+//! Each is something that a real Kubernetes does to its clients. `docs/reference/faults.md` says
+//! how each arises there.
+
+pub mod injector;
+pub mod text;
+
+use std::fmt;
+use std::time::Duration;
+
+use coracle_api::Registry;
+use serde::{Deserialize, Serialize};
+
+/// The longest delay or lag, in seconds: a day.
+const SECONDS_MAX: u32 = 86_400;
+/// The bytes of each text in a fault.
+const TEXT_BYTES_MAX: usize = 512;
+/// The codes with which an API server refuses a valid request of an authorized client.
+const ERROR_CODES: [u16; 4] = [429, 500, 503, 504];
+
+const WRITES: [&str; 5] = ["create", "update", "patch", "delete", "deletecollection"];
+const READS: [&str; 3] = ["get", "list", "watch"];
+const EVENTS: [&str; 3] = ["added", "modified", "deleted"];
+
+/// What a [`Fault`] does. The constructors of [`Fault`] describe each effect.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+#[non_exhaustive]
+pub enum Effect {
+    /// [`Fault::error`].
+    Error,
+    /// [`Fault::error_after_write`].
+    ErrorAfterWrite,
+    /// [`Fault::lost_answer`].
+    LostAnswer,
+    /// [`Fault::conflict`].
+    Conflict,
+    /// [`Fault::delay`].
+    Delay,
+    /// [`Fault::crash`].
+    Crash,
+    /// [`Fault::lag`].
+    Lag,
+    /// [`Fault::relist`].
+    Relist,
+    /// [`Fault::older_view`].
+    OlderView,
+}
+
+impl Effect {
+    /// Whether the effect begins at an event of a watch, and not at a request.
+    pub(crate) fn is_of_watch(self) -> bool {
+        matches!(self, Self::Lag | Self::Relist | Self::OlderView)
+    }
+}
+
+/// An effect, and the requests or watch events that it selects. It happens once, at the first of
+/// them, unless [`Self::nth`] or [`Self::times`] says otherwise.
+///
+/// ```
+/// let fault = coracle::Fault::conflict().resource("deployments").name("web").nth(2);
+/// assert_eq!(fault.to_json(), r#"{"effect":"conflict","resource":"deployments","name":"web","nth":2}"#);
+/// ```
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[must_use]
+pub struct Fault {
+    effect: Effect,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    code: Option<u16>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    seconds: Option<f64>,
+    /// In a search, a fault of a watch also ends when the cluster is quiet after this many further
+    /// steps.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[doc(hidden)]
+    pub steps: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    user: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    user_agent: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    verb: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    resource: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    namespace: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    name: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    nth: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    times: Option<u64>,
+}
+
+/// A request or an event of a watch, as faults select it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Subject {
+    pub user: String,
+    pub user_agent: String,
+    /// A verb of RBAC, or the type of an event in lower case.
+    pub verb: &'static str,
+    /// Such as `deployments.apps/status`.
+    pub resource: String,
+    pub namespace: String,
+    pub name: String,
+    /// Whether the request names a `resourceVersion`.
+    pub is_conditional: bool,
+}
+
+impl Subject {
+    pub fn is_write(&self) -> bool {
+        WRITES.contains(&self.verb)
+    }
+
+    pub fn is_event(&self) -> bool {
+        EVENTS.contains(&self.verb)
+    }
+}
+
+/// `patch deployments/status web`, with the namespace unless that is `default`.
+impl fmt::Display for Subject {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} {}", self.verb, without_group(&self.resource))?;
+        match (self.namespace.as_str(), self.name.as_str()) {
+            (_, "") => Ok(()),
+            ("" | "default", name) => write!(f, " {name}"),
+            (namespace, name) => write!(f, " {namespace}/{name}"),
+        }
+    }
+}
+
+/// `deployments/status` for `deployments.apps/status`.
+pub fn without_group(resource: &str) -> String {
+    let (resource, subresource) = resource.split_at(resource.find('/').unwrap_or(resource.len()));
+    format!(
+        "{}{subresource}",
+        resource.split('.').next().unwrap_or_default()
+    )
+}
+
+impl Fault {
+    fn new(effect: Effect) -> Self {
+        Self {
+            effect,
+            code: None,
+            seconds: None,
+            steps: None,
+            user: None,
+            user_agent: None,
+            verb: None,
+            resource: None,
+            namespace: None,
+            name: None,
+            nth: None,
+            times: None,
+        }
+    }
+
+    fn lasting(effect: Effect, duration: Duration) -> Self {
+        Self {
+            seconds: Some(duration.as_secs_f64()),
+            ..Self::new(effect)
+        }
+    }
+
+    /// The fault of a watch in a search.
+    #[doc(hidden)]
+    pub fn for_steps(effect: Effect, steps: u32, at_most: Duration) -> Self {
+        Self {
+            steps: Some(steps),
+            ..Self::lasting(effect, at_most)
+        }
+    }
+
+    /// The server refuses a request with 429, 500, 503 or 504, and does nothing.
+    pub fn error(code: u16) -> Self {
+        Self {
+            code: Some(code),
+            ..Self::new(Effect::Error)
+        }
+    }
+
+    /// The server carries out a write, and then answers 500 with `etcdserver: request timed out`.
+    pub fn error_after_write() -> Self {
+        Self::new(Effect::ErrorAfterWrite)
+    }
+
+    /// The server carries out a write, and then the connection breaks.
+    pub fn lost_answer() -> Self {
+        Self::new(Effect::LostAnswer)
+    }
+
+    /// Another client changes the object just before a write, which then gets 409. It selects only
+    /// writes that name a `resourceVersion`.
+    ///
+    /// The other client adds an annotation and removes it again, so watches report the change.
+    pub fn conflict() -> Self {
+        Self::new(Effect::Conflict)
+    }
+
+    /// The server begins a request only after this time, which is a day at most.
+    pub fn delay(duration: Duration) -> Self {
+        Self::lasting(Effect::Delay, duration)
+    }
+
+    /// The controller ends after a write, before it reads the answer. A second later it starts
+    /// again without its memory.
+    pub fn crash() -> Self {
+        Self::new(Effect::Crash)
+    }
+
+    /// A watch holds an event and all later ones for this time, and then delivers them in order.
+    pub fn lag(duration: Duration) -> Self {
+        Self::lasting(Effect::Lag, duration)
+    }
+
+    /// A watch drops an event and all later ones for this time, and then ends with 410. The
+    /// client's new list shows only their result.
+    pub fn relist(duration: Duration) -> Self {
+        Self::lasting(Effect::Relist, duration)
+    }
+
+    /// A watch ends with 410 this long after an event, and the client reaches a server that has
+    /// seen nothing since that event.
+    ///
+    /// As in Kubernetes, only a list with `resourceVersion=0` gets the older state. The server
+    /// catches up three seconds later.
+    pub fn older_view(duration: Duration) -> Self {
+        Self::lasting(Effect::OlderView, duration)
+    }
+
+    /// Selects a verb of RBAC, or with `write` all that write. For a watch's fault it selects
+    /// `added`, `modified` or `deleted` events.
+    pub fn verb(self, verb: impl Into<String>) -> Self {
+        Self {
+            verb: Some(verb.into()),
+            ..self
+        }
+    }
+
+    /// Selects a resource by any name that kubectl takes. As in RBAC, `pods` does not include
+    /// `pods/status`.
+    pub fn resource(self, resource: impl Into<String>) -> Self {
+        Self {
+            resource: Some(resource.into()),
+            ..self
+        }
+    }
+
+    /// Selects a namespace.
+    pub fn namespace(self, namespace: impl Into<String>) -> Self {
+        Self {
+            namespace: Some(namespace.into()),
+            ..self
+        }
+    }
+
+    /// Selects the objects with this name.
+    pub fn name(self, name: impl Into<String>) -> Self {
+        Self {
+            name: Some(name.into()),
+            ..self
+        }
+    }
+
+    /// Begins at this one of the selected requests or events, counted from 1 since the injection.
+    pub fn nth(self, nth: u64) -> Self {
+        Self {
+            nth: Some(nth),
+            ..self
+        }
+    }
+
+    /// Happens at this many selected requests or events in a row.
+    pub fn times(self, times: u64) -> Self {
+        Self {
+            times: Some(times),
+            ..self
+        }
+    }
+
+    /// What the fault does.
+    pub fn effect(&self) -> Effect {
+        self.effect
+    }
+
+    /// The fault as `/coracle/v1/faults` takes it.
+    pub fn to_json(&self) -> String {
+        serde_json::to_string(self).expect("a fault has only numbers and texts")
+    }
+
+    pub(crate) fn code(&self) -> u16 {
+        self.code.unwrap_or(500)
+    }
+
+    pub(crate) fn duration(&self) -> Duration {
+        Duration::try_from_secs_f64(self.seconds.unwrap_or_default()).unwrap_or_default()
+    }
+
+    /// Refuses a fault that could never happen, and gives its resource the name that requests have.
+    #[doc(hidden)]
+    pub fn checked(mut self, registry: &Registry) -> Result<Self, String> {
+        let effect = serde_json::json!(self.effect);
+        let texts = [
+            &self.user,
+            &self.user_agent,
+            &self.verb,
+            &self.resource,
+            &self.namespace,
+            &self.name,
+        ];
+        if texts
+            .into_iter()
+            .flatten()
+            .any(|text| text.len() > TEXT_BYTES_MAX)
+        {
+            return Err(format!(
+                "a text of a fault has at most {TEXT_BYTES_MAX} bytes"
+            ));
+        }
+        if self.nth == Some(0) || self.times == Some(0) {
+            return Err("nth and times count from 1".into());
+        }
+        if self
+            .code
+            .is_some_and(|code| self.effect != Effect::Error || !ERROR_CODES.contains(&code))
+        {
+            return Err(format!(
+                "only the effect \"error\" has a code, which is one of {ERROR_CODES:?}"
+            ));
+        }
+        let lasts = self.effect.is_of_watch() || self.effect == Effect::Delay;
+        match self.seconds {
+            Some(seconds) if lasts && (0.0..=f64::from(SECONDS_MAX)).contains(&seconds) => {}
+            _ if lasts => {
+                return Err(format!(
+                    "the effect {effect} needs seconds from 0 to {SECONDS_MAX}"
+                ));
+            }
+            Some(_) => return Err(format!("the effect {effect} takes no seconds")),
+            None => {}
+        }
+        let verbs = match self.effect {
+            Effect::Error | Effect::Delay => [&READS[..], &WRITES, &["write"]].concat(),
+            Effect::Conflict => vec!["update", "patch", "delete", "write"],
+            effect if effect.is_of_watch() => EVENTS.to_vec(),
+            _ => [&WRITES[..], &["write"]].concat(),
+        };
+        if let Some(verb) = self.verb.as_deref().filter(|verb| !verbs.contains(verb)) {
+            return Err(format!(
+                "the effect {effect} does not take the verb {verb:?}, only {}",
+                verbs.join(", ")
+            ));
+        }
+        if let Some(named) = &self.resource {
+            let (name, subresource) = named.split_at(named.find('/').unwrap_or(named.len()));
+            let has = |resource: &&coracle_api::Resource| match subresource.strip_prefix('/') {
+                Some(subresource) => {
+                    !self.effect.is_of_watch() && resource.subresource(subresource).is_some()
+                }
+                None => true,
+            };
+            let unknown = || {
+                format!("the server doesn't have a resource type {named:?} for the effect {effect}")
+            };
+            let resource = registry.by_name(name).filter(has).ok_or_else(unknown)?;
+            self.resource = Some(format!("{}{subresource}", resource.group_resource));
+        }
+        Ok(self)
+    }
+
+    /// Whether a request or an event counts for this fault.
+    #[doc(hidden)]
+    pub fn selects(&self, subject: &Subject) -> bool {
+        let fits = match self.effect {
+            Effect::Error | Effect::Delay => !subject.is_event(),
+            Effect::Conflict => subject.is_write() && subject.is_conditional,
+            Effect::ErrorAfterWrite | Effect::LostAnswer | Effect::Crash => subject.is_write(),
+            Effect::Lag | Effect::Relist | Effect::OlderView => subject.is_event(),
+        };
+        let is = |wanted: &Option<String>, found: &str| {
+            wanted.as_deref().is_none_or(|wanted| wanted == found)
+        };
+        fits && (is(&self.verb, subject.verb) || (is(&self.verb, "write") && subject.is_write()))
+            && is(&self.resource, &subject.resource)
+            && is(&self.namespace, &subject.namespace)
+            && is(&self.name, &subject.name)
+            && is(&self.user, &subject.user)
+            && self
+                .user_agent
+                .as_deref()
+                .is_none_or(|prefix| subject.user_agent.starts_with(prefix))
+    }
+
+    /// Whether the fault happens at the `count`th subject that it selects.
+    pub(crate) fn is_due(&self, count: u64) -> bool {
+        count
+            .checked_sub(self.nth.unwrap_or(1))
+            .is_some_and(|past| past < self.times.unwrap_or(1))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_fault_that_could_never_happen_is_refused() {
+        let refusal = |fault: Fault| fault.checked(&Registry::builtin()).unwrap_err();
+        let second = Duration::from_secs(1);
+        assert!(refusal(Fault::error(404)).contains("429, 500, 503, 504"));
+        assert!(
+            refusal(Fault::conflict().verb("create")).contains("only update, patch, delete, write")
+        );
+        assert!(
+            refusal(Fault::lag(second).verb("watch")).contains("only added, modified, deleted")
+        );
+        assert!(refusal(Fault::lag(second).resource("pods/status")).contains("\"pods/status\""));
+        assert!(refusal(Fault::crash().resource("pdos")).contains("\"pdos\""));
+        assert!(refusal(Fault::crash().nth(0)).contains("from 1"));
+        assert!(refusal(Fault::delay(Duration::MAX)).contains("86400"));
+        assert!(refusal(Fault::new(Effect::Relist)).contains("needs seconds"));
+    }
+
+    #[test]
+    fn a_resource_has_any_of_its_names_and_excludes_its_subresources() {
+        let patch = |resource: &str| Subject {
+            verb: "patch",
+            resource: resource.into(),
+            ..Subject::default()
+        };
+        let checked = |name| {
+            Fault::crash()
+                .resource(name)
+                .checked(&Registry::builtin())
+                .unwrap()
+        };
+        assert!(checked("deploy").selects(&patch("deployments.apps")));
+        assert!(checked("Deployment/status").selects(&patch("deployments.apps/status")));
+        assert!(!checked("deployments").selects(&patch("deployments.apps/status")));
+    }
+}

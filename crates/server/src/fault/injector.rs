@@ -1,0 +1,380 @@
+//! The faults that wait for their requests and events, and the journal of a test's client.
+//! `http/faults.rs` carries the faults out.
+
+use std::collections::VecDeque;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use coracle_api::Revision;
+use coracle_store::View;
+use serde::Serialize;
+use tokio::time::Instant;
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use super::{Effect, Fault, Subject};
+
+/// The most faults of one client, or of a server.
+const FAULTS_MAX: usize = 256;
+/// The most requests and events that the journal of a test's client keeps.
+const RECORDS_MAX: usize = 100_000;
+/// The bytes of a refusal's message in the journal.
+const MESSAGE_BYTES_MAX: usize = 200;
+/// The most older views that wait for a list. Each keeps replaced objects in memory.
+const OLDER_VIEWS_MAX: usize = 16;
+/// How long an older view waits for its client's list.
+const OLDER_VIEW_WAIT: Duration = Duration::from_mins(1);
+/// How long the server of an older view takes to catch up after that list.
+const CATCH_UP: Duration = Duration::from_secs(3);
+
+/// The faults of one test's client, or of all clients of a process.
+#[derive(Debug, Default)]
+pub struct Injector {
+    has_journal: bool,
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    rules: Vec<Rule>,
+    holds: Vec<Holding>,
+    older: VecDeque<Older>,
+    journal: VecDeque<Record>,
+    /// The records that have left the journal.
+    dropped: usize,
+    /// The delays and restarts under way.
+    waits: Vec<CancellationToken>,
+    /// When a fault last began or ended.
+    disturbed: Option<Instant>,
+}
+
+/// A fault, and what has become of it.
+#[derive(Clone, Debug, Serialize)]
+pub struct Rule {
+    pub fault: Fault,
+    /// The requests or events that it has selected.
+    pub(crate) selected: u64,
+    /// How often it has happened.
+    pub happened: u64,
+}
+
+/// A watch's fault under way, as the injector sees it.
+#[derive(Debug)]
+struct Holding {
+    ended: CancellationToken,
+    steps: Option<u32>,
+}
+
+/// A fault that lasts. It also ends with this value, so that a client which has left holds nothing
+/// up.
+#[derive(Debug)]
+pub(crate) struct Hold {
+    ended: CancellationToken,
+    until: Instant,
+    _guard: DropGuard,
+}
+
+impl Hold {
+    fn new(duration: Duration) -> Self {
+        let ended = CancellationToken::new();
+        Self {
+            _guard: ended.clone().drop_guard(),
+            ended,
+            until: Instant::now() + duration,
+        }
+    }
+
+    /// Waits until its time is over, or the injector ends it.
+    pub(crate) async fn ended(&self) {
+        let _ = tokio::time::timeout_at(self.until, self.ended.cancelled()).await;
+    }
+}
+
+/// The state of a server that has fallen behind.
+#[derive(Debug)]
+struct Older {
+    user: String,
+    resource: String,
+    view: View,
+    until: Instant,
+    is_listed: bool,
+}
+
+/// A line of the journal.
+#[derive(Clone, Debug)]
+pub struct Record {
+    pub at: Instant,
+    pub what: Recorded,
+}
+
+#[derive(Clone, Debug)]
+pub enum Recorded {
+    Exchange(Box<Exchange>),
+    /// Something that happened to the client, in words.
+    Note(String),
+    /// A step of a scenario begins.
+    Step(usize),
+}
+
+/// A request with its outcome, or an event.
+#[derive(Clone, Debug, Default)]
+pub struct Exchange {
+    pub subject: Subject,
+    pub fault: Option<Fault>,
+    pub outcome: Outcome,
+    /// The request accepts any `resourceVersion`.
+    pub accepts_stale: bool,
+    /// The event's object is deleted, or waits for its finalizers.
+    pub is_terminating: bool,
+}
+
+/// The result of a request.
+#[derive(Clone, Debug, Default)]
+pub struct Outcome {
+    /// `None` while the client has no answer.
+    pub code: Option<u16>,
+    /// The message of a refusal.
+    pub message: String,
+    pub has_changed: bool,
+    /// The name that the server has given a new object.
+    pub created: Option<String>,
+}
+
+impl Record {
+    pub fn exchange(&self) -> Option<&Exchange> {
+        if let Recorded::Exchange(exchange) = &self.what {
+            Some(exchange)
+        } else {
+            None
+        }
+    }
+}
+
+impl Injector {
+    /// An injector that also records its client's requests and events.
+    pub fn with_journal() -> Self {
+        Self {
+            has_journal: true,
+            ..Self::default()
+        }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Adds all of these faults, or none.
+    pub fn inject(&self, faults: Vec<Fault>) -> Result<(), String> {
+        let mut state = self.state();
+        if state.rules.len() + faults.len() > FAULTS_MAX {
+            return Err(format!(
+                "at most {FAULTS_MAX} faults fit; remove the earlier ones first"
+            ));
+        }
+        state.rules.extend(faults.into_iter().map(|fault| Rule {
+            fault,
+            selected: 0,
+            happened: 0,
+        }));
+        Ok(())
+    }
+
+    pub fn rules(&self) -> Vec<Rule> {
+        self.state().rules.clone()
+    }
+
+    /// Removes all faults, and ends those of watches that are under way.
+    pub fn heal(&self) {
+        let mut state = self.state();
+        state.rules.clear();
+        state.older.clear();
+        state
+            .holds
+            .drain(..)
+            .for_each(|holding| holding.ended.cancel());
+    }
+
+    /// Counts and records a request or an event. Returns its place in the journal, and the first
+    /// fault that is due.
+    pub(crate) fn arrive(&self, mut exchange: Exchange, can_crash: bool) -> (usize, Option<Fault>) {
+        let mut state = self.state();
+        let applies = |fault: &Fault| {
+            fault.selects(&exchange.subject) && (can_crash || fault.effect != Effect::Crash)
+        };
+        let mut due = None;
+        for rule in state.rules.iter_mut().filter(|rule| applies(&rule.fault)) {
+            rule.selected += 1;
+            if due.is_none() && rule.fault.is_due(rule.selected) {
+                rule.happened += 1;
+                due = Some(rule.fault.clone());
+            }
+        }
+        if let Some(fault) = &due {
+            tracing::info!(user = exchange.subject.user, effect = ?fault.effect, "a fault at {}", exchange.subject);
+            state.disturbed = Some(Instant::now());
+        }
+        drop(state);
+        exchange.fault.clone_from(&due);
+        (self.record(Recorded::Exchange(Box::new(exchange))), due)
+    }
+
+    /// Adds a line to the journal, and returns its place.
+    pub fn record(&self, what: Recorded) -> usize {
+        let mut state = self.state();
+        let place = state.dropped + state.journal.len();
+        if self.has_journal {
+            if state.journal.len() == RECORDS_MAX {
+                state.journal.pop_front();
+                state.dropped += 1;
+            }
+            state.journal.push_back(Record {
+                at: Instant::now(),
+                what,
+            });
+        }
+        place
+    }
+
+    /// Records the outcome of the request at a place.
+    pub(crate) fn answered(&self, place: usize, mut outcome: Outcome) {
+        let mut state = self.state();
+        let record = place
+            .checked_sub(state.dropped)
+            .and_then(|index| state.journal.get_mut(index));
+        if let Some(Record {
+            what: Recorded::Exchange(exchange),
+            ..
+        }) = record
+        {
+            outcome
+                .message
+                .truncate(outcome.message.floor_char_boundary(MESSAGE_BYTES_MAX));
+            exchange.outcome = outcome;
+        }
+    }
+
+    /// The records from a place on, and the place after them.
+    pub fn journal(&self, from: usize) -> (Vec<Record>, usize) {
+        let state = self.state();
+        let first = from.saturating_sub(state.dropped).min(state.journal.len());
+        (
+            state.journal.range(first..).cloned().collect(),
+            state.dropped + state.journal.len(),
+        )
+    }
+
+    /// The place of the next record.
+    pub fn end(&self) -> usize {
+        self.journal(usize::MAX).1
+    }
+
+    /// Records the end of a fault, to which the client has yet to react.
+    pub fn note(&self, text: String) {
+        self.state().disturbed = Some(Instant::now());
+        self.record(Recorded::Note(text));
+    }
+
+    /// Waits for a time in which the client does not count as quiet.
+    pub async fn wait(&self, duration: Duration) {
+        let hold = Hold::new(duration);
+        {
+            let mut state = self.state();
+            state.waits.retain(|ended| !ended.is_cancelled());
+            state.waits.push(hold.ended.clone());
+        }
+        hold.ended().await;
+    }
+
+    /// When a fault last kept the client from being quiet.
+    pub fn disturbed(&self) -> Option<Instant> {
+        let state = self.state();
+        if state.waits.iter().all(CancellationToken::is_cancelled) {
+            state.disturbed
+        } else {
+            Some(Instant::now())
+        }
+    }
+
+    /// Begins the fault of a watch.
+    pub(crate) fn hold(&self, fault: &Fault) -> Hold {
+        let hold = Hold::new(fault.duration());
+        let mut state = self.state();
+        state.holds.retain(|holding| !holding.ended.is_cancelled());
+        state.holds.push(Holding {
+            ended: hold.ended.clone(),
+            steps: fault.steps,
+        });
+        hold
+    }
+
+    /// Whether the fault of a watch is under way.
+    pub fn is_holding(&self) -> bool {
+        self.state()
+            .holds
+            .iter()
+            .any(|holding| !holding.ended.is_cancelled())
+    }
+
+    /// A step of a scenario is over. Ends the faults of watches that last no further step, or all.
+    /// Returns whether any ended.
+    pub fn end_step(&self, ends_all: bool) -> bool {
+        let mut has_ended = false;
+        for holding in self
+            .state()
+            .holds
+            .iter_mut()
+            .filter(|holding| !holding.ended.is_cancelled())
+        {
+            holding.steps = holding.steps.and_then(|steps| steps.checked_sub(1));
+            if ends_all || holding.steps.is_none() {
+                holding.ended.cancel();
+                has_ended = true;
+            }
+        }
+        has_ended
+    }
+
+    /// Keeps a view for the next list of a watch's client.
+    pub(crate) fn fall_behind(&self, watch: &Subject, view: View) {
+        let user = watch.user.clone();
+        let resource = watch.resource.clone();
+        let until = Instant::now() + OLDER_VIEW_WAIT;
+        let older = &mut self.state().older;
+        older.push_front(Older {
+            user,
+            resource,
+            view,
+            until,
+            is_listed: false,
+        });
+        older.truncate(OLDER_VIEWS_MAX);
+    }
+
+    fn older<T>(&self, subject: &Subject, look: impl FnOnce(&mut Older) -> Option<T>) -> Option<T> {
+        let older = &mut self.state().older;
+        older.retain(|older| older.until > Instant::now());
+        older
+            .iter_mut()
+            .find(|older| older.user == subject.user && older.resource == subject.resource)
+            .and_then(look)
+    }
+
+    /// The older view for a list that accepts any `resourceVersion`.
+    pub(crate) fn older_view(&self, list: &Subject) -> Option<View> {
+        self.older(list, |older| {
+            if !std::mem::replace(&mut older.is_listed, true) {
+                older.until = Instant::now() + CATCH_UP;
+            }
+            Some(older.view.clone())
+        })
+    }
+
+    /// For a watch that follows such a list: the revision of its server, and when that server
+    /// catches up.
+    pub(crate) fn behind(&self, watch: &Subject) -> Option<(Revision, Instant)> {
+        self.older(watch, |older| {
+            older
+                .is_listed
+                .then(|| (older.view.revision(), older.until))
+        })
+    }
+}

@@ -1,0 +1,756 @@
+//! HTTP around the API server: requests become plain values, answers become responses, watches and
+//! tunnels become streams.
+//!
+//! Nothing is decided here about Kubernetes' semantics: `coracle-apiserver` does that.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use axum::body::{Body, HttpBody as _};
+use coracle_api::codec::percent;
+use coracle_api::{Method, Registry, Request, Status, UserInfo};
+use coracle_apiserver::rbac::check_request;
+use coracle_apiserver::{RequestLabels, TunnelSpec};
+use coracle_credentials::keyring::Credential;
+use coracle_engine::{Answer, Published as _, unavailable};
+use coracle_manifest::caller::Caller;
+use coracle_manifest::route;
+use coracle_manifest::run::Verb;
+use coracle_network::Ending;
+use coracle_network::tunnel::proxy::is_proxy;
+use coracle_node_driver::key_values;
+use coracle_peers::join::{CA_PATH, JOIN_PATH};
+use futures_util::future::{FutureExt as _, select_all};
+use futures_util::stream::StreamExt as _;
+use http::request::Parts;
+use http::{HeaderMap, HeaderValue, Response, StatusCode};
+use http_body_util::{BodyStream, StreamBody};
+use tracing::Instrument as _;
+
+use crate::tunnel;
+use audited::Audited;
+use connections::Reserved;
+use fair::{Flow, Turn};
+use faults::Interception;
+use request_body::RequestBody;
+use stall::{Movement, Moving};
+
+pub mod admin;
+mod audited;
+pub mod body;
+mod connections;
+pub mod dashboard;
+mod explain;
+pub mod fair;
+pub mod faults;
+pub mod listen;
+pub mod request_body;
+mod server;
+mod stall;
+pub mod upload;
+mod watch;
+pub mod websocket;
+
+pub use server::{Access, HttpServer};
+
+pub use upload::IMAGE_UPLOADS_MAX;
+
+/// Headers that the API server may read, beside those that have a field of their own.
+const PASSED_HEADERS: [&str; 4] = [
+    "if-none-match",
+    "impersonate-user",
+    "impersonate-group",
+    "impersonate-uid",
+];
+
+/// The user of an in-process client, which needs no header.
+#[derive(Clone, Debug)]
+pub struct Trusted(pub UserInfo);
+
+/// Marks a request that a full member has authorized and passed on.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct PassedOn;
+
+/// The user in a connection's verified client certificate.
+#[derive(Clone, Debug)]
+pub struct Certified {
+    pub user: UserInfo,
+    pub expires: coracle_base::Timestamp,
+}
+
+/// Marks a request from a socket. The server applies the client limits to it and watches its
+/// connection for stalls.
+#[derive(Clone, Debug)]
+pub struct Outside {
+    pub movement: Arc<Movement>,
+    /// The client's address.
+    pub from: IpAddr,
+}
+
+/// Paths that the server answers under any load, because monitors rely on them.
+const ALWAYS_ANSWERED: [&str; 4] = ["/healthz", "/livez", "/readyz", "/version"];
+
+/// The paths that a worker serves to the user of its own machine.
+const ON_A_WORKER: [&str; 7] = [
+    "/healthz",
+    "/livez",
+    "/readyz",
+    "/version",
+    "/metrics",
+    "/coracle/v1/members/meet",
+    "/coracle/v1/shutdown",
+];
+
+/// The router: one handler for everything, as paths are the API server's business.
+pub fn router(server: Arc<HttpServer>) -> axum::Router {
+    axum::Router::new()
+        .fallback(move |request: http::Request<Body>| respond(Arc::clone(&server), request))
+}
+
+/// Answers one request.
+pub fn respond(
+    server: Arc<HttpServer>,
+    request: http::Request<Body>,
+) -> impl Future<Output = Response<Body>> {
+    let id = server.api.fork_rng().uuid();
+    let span = tracing::debug_span!("request", method = %request.method(), path = request.uri().path(), audit_id = id);
+    handle(server, request, id).instrument(span)
+}
+
+async fn handle(
+    server: Arc<HttpServer>,
+    request: http::Request<Body>,
+    id: String,
+) -> Response<Body> {
+    let started = tokio::time::Instant::now();
+    let (mut parts, body) = request.into_parts();
+    let _in_flight = server.metrics.begin(&parts.method);
+    let outside = parts.extensions.get::<Outside>().cloned();
+    let mut response = match serve(&server, &mut parts, body, &id).await {
+        Ok(response) => end_with_credential(&server, &parts, response),
+        Err(status) => body::plain(status.into()),
+    };
+    if let Ok(id) = HeaderValue::from_str(&id) {
+        response.headers_mut().insert("audit-id", id);
+    }
+    let code = response.status().as_u16();
+    let took = started.elapsed();
+    server.metrics.request(
+        labels(&server.replica.view().registry(), &parts),
+        code,
+        took,
+    );
+    tracing::debug!(code, ?took, "answered");
+    let Some(Outside { movement, .. }) = outside else {
+        return response;
+    };
+    if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+        movement.become_tunnel();
+        return response;
+    }
+    response.map(|body| Body::new(Ending::new(Moving::new(body, movement))))
+}
+
+/// Ends a watch, a log or a tunnel with the credential or the dashboard session that opened it.
+fn end_with_credential(
+    server: &HttpServer,
+    parts: &Parts,
+    response: Response<Body>,
+) -> Response<Body> {
+    let is_tunnel = response.status() == StatusCode::SWITCHING_PROTOCOLS;
+    if !is_tunnel && response.body().size_hint().exact().is_some() {
+        return response;
+    }
+    let revocation = parts
+        .extensions
+        .get()
+        .map(|credential| server.api.keyring.revocation(credential).map(drop).boxed());
+    let session = dashboard::end_of_session(server, parts).map(futures_util::FutureExt::boxed);
+    if revocation.is_none() && session.is_none() {
+        return response;
+    }
+    let end = select_all(revocation.into_iter().chain(session)).map(drop);
+    match parts.extensions.get::<Outside>() {
+        Some(outside) if is_tunnel => {
+            outside.movement.cut_at(end);
+            response
+        }
+        _ if is_tunnel => response,
+        _ => response.map(|body| Body::new(StreamBody::new(BodyStream::new(body).take_until(end)))),
+    }
+}
+
+/// The labels of a request in the metrics. A client can invent any number of methods, so unknown
+/// ones share a label.
+fn labels(registry: &Registry, parts: &Parts) -> RequestLabels {
+    let Ok(method) = method(&parts.method) else {
+        return RequestLabels {
+            verb: "other",
+            ..RequestLabels::default()
+        };
+    };
+    let mut request = Request::new(method, parts.uri.path(), UserInfo::default());
+    request.query = query(parts.uri.query().unwrap_or_default());
+    request.content_type = header(&parts.headers, "content-type");
+    RequestLabels::of(registry, &request)
+}
+
+async fn serve(
+    server: &Arc<HttpServer>,
+    parts: &mut Parts,
+    body: Body,
+    audit_id: &str,
+) -> Result<Response<Body>, Status> {
+    if !ON_A_WORKER.contains(&parts.uri.path()) && parts.extensions.get::<PassedOn>().is_none() {
+        server.replica.check_is_full()?;
+    }
+    if let CA_PATH | JOIN_PATH = parts.uri.path() {
+        let nobody = UserInfo::anonymous();
+        let audited = Audited::begin(server, parts, audit_id, parts.uri.path(), &nobody).await;
+        let answered = let_in(server, parts, &nobody, body).await;
+        return audited.ended(answered).await;
+    }
+    if let Some(file) = dashboard::files::respond(parts) {
+        return file;
+    }
+    let token = websocket::take_token(&mut parts.headers);
+    // A proxy before this server may have credentials of its own in the header, such as `Basic`:
+    // the token of a WebSocket counts beside them.
+    let authorization = token.map(|token| {
+        dashboard::bearer(parts)
+            .map(str::to_owned)
+            .or_else(|| token.map(|token| format!("Bearer {token}")))
+    });
+    let is_current = server.replica.is_current();
+    let session = dashboard::authenticate(
+        server,
+        parts,
+        authorization.as_ref().ok().and_then(Option::as_deref),
+    );
+    let user = session.unwrap_or_else(|| authenticate(server, parts, authorization));
+    let user = match user {
+        Ok(user) => user,
+        // A token's ServiceAccount is not in the view yet.
+        Err(_) if !is_current => {
+            return Err(unavailable(
+                "this member has just started and has not caught up with the cluster; try again",
+            ));
+        }
+        Err(status) => return Err(audited::sent_away(server, parts, audit_id, status).await),
+    };
+    let path = decode_path(parts.uri.path())?;
+    let mut audited = Audited::begin(server, parts, audit_id, &path, &user).await;
+    let credential = parts
+        .extensions
+        .get::<Credential>()
+        .filter(|_| !admin::REVOKING.contains(&path.as_str()));
+    let revocation = futures_util::future::OptionFuture::from(
+        credential.map(|it| server.api.keyring.revocation(it)),
+    );
+    // A request may wait for its body or for the read barrier, and its credential may end
+    // meanwhile.
+    let answered = tokio::select! {
+        biased;
+        Some(revoked) = revocation => Err(revoked),
+        answered = answer(server, parts, (user, path), body, &mut audited) => answered,
+    };
+    audited.ended(answered).await
+}
+
+/// The user of a request without a dashboard session. Afterwards the request's extensions have its
+/// [`Credential`], if it has one.
+fn authenticate(
+    server: &HttpServer,
+    parts: &mut Parts,
+    authorization: Result<Option<String>, Status>,
+) -> Result<UserInfo, Status> {
+    if let Some(credential) = parts.extensions.get() {
+        server.api.keyring.trust().check(credential)?;
+    }
+    if let Some(Trusted(user)) = parts.extensions.get() {
+        return Ok(user.clone());
+    }
+    if let Some(Certified { user, .. }) = parts.extensions.get() {
+        return Ok(user.clone());
+    }
+    let view = server.replica.view();
+    let now = server.replica.now().wall;
+    let (user, credential) =
+        server
+            .api
+            .authenticator
+            .user(authorization?.as_deref(), &view, now)?;
+    if let Some(credential) = credential {
+        parts.extensions.insert(credential);
+    }
+    Ok(user)
+}
+
+/// Answers a joining machine, which has no user yet.
+async fn let_in(
+    server: &HttpServer,
+    parts: &Parts,
+    anonymous: &UserInfo,
+    body: Body,
+) -> Result<Response<Body>, Status> {
+    let flow = flow_of(server, parts, anonymous)?;
+    let mut body = RequestBody::admit(flow.as_ref(), body)?;
+    let asked = body.read(server, admin::USER_BYTES_MAX).await?;
+    let _turn = wait_for_turn(flow.as_ref()).await?;
+    admin::let_in(server, parts, &asked).await
+}
+
+/// The flow that a request counts for; `None` for a client in the process.
+///
+/// # Errors
+///
+/// 429 on a connection of the reserve, unless the user is in `system:masters`.
+fn flow_of(server: &HttpServer, parts: &Parts, user: &UserInfo) -> Result<Option<Flow>, Status> {
+    if let Some(reserved) = parts.extensions.get::<Arc<Reserved>>() {
+        if !user.is_master() {
+            return Err(fair::too_many("too many connections are open"));
+        }
+        reserved.keep();
+    }
+    Ok(parts
+        .extensions
+        .get::<Outside>()
+        .map(|_| server.access.requests.flow(user)))
+}
+
+/// Waits for a request slot. The caller reads the body first, or a client that sends none would
+/// keep the slot.
+async fn wait_for_turn(flow: Option<&Flow>) -> Result<Option<Turn>, Status> {
+    match flow {
+        Some(flow) => flow.turn().await.map(Some),
+        None => Ok(None),
+    }
+}
+
+/// The answer of a health endpoint while a check fails that only the driver can make. Anonymous
+/// clients read the text, so it has no details.
+fn failed_check(server: &HttpServer, path: &str) -> Option<String> {
+    let endpoint = path.trim_matches('/');
+    let failed = match endpoint {
+        "healthz" | "livez" | "readyz"
+            if server.replica.shutdown.is_cancelled()
+                && server.supervisor.failure.get().is_some() =>
+        {
+            "tasks failed: this member stops, and its log says why"
+        }
+        "readyz" if server.replica.quorum_loss().is_some() => {
+            "quorum failed: this member reaches no majority"
+        }
+        _ => return None,
+    };
+    Some(format!("[-]{failed}\n{endpoint} check failed\n"))
+}
+
+async fn answer(
+    server: &Arc<HttpServer>,
+    parts: &mut Parts,
+    (user, path): (UserInfo, String),
+    body: Body,
+    audited: &mut Audited,
+) -> Result<Response<Body>, Status> {
+    if let Some(failed) = failed_check(server, &path) {
+        return Ok(body::plain(coracle_api::Response::text(500, failed)));
+    }
+    // No limit applies to the paths of health and version, so the server reads no body there.
+    let (flow, body) = if is_always_answered(&path) {
+        drop(body);
+        (None, Body::empty())
+    } else {
+        (flow_of(server, parts, &user)?, body)
+    };
+    let flow = flow.as_ref();
+    let mut body = RequestBody::admit(flow, body)?;
+    if let Some(route) = path.strip_prefix(dashboard::ROUTES) {
+        let asked = body.read(server, dashboard::BODY_BYTES_MAX).await?;
+        let _turn = wait_for_turn(flow).await?;
+        return dashboard::serve(server, parts, route, &user, &asked).await;
+    }
+    if explain::PATHS.contains(&path.as_str()) {
+        let _turn = wait_for_turn(flow).await?;
+        return Box::pin(explain::serve(server, parts, &path, &user)).await;
+    }
+    // The reader of queries drops a pair that it cannot decode, and that pair may be `dryRun`.
+    let pairs = parts.uri.query().unwrap_or_default();
+    if path.starts_with("/coracle/")
+        && query(pairs).len() != pairs.split('&').filter(|pair| !pair.is_empty()).count()
+    {
+        return Err(Status::bad_request(
+            "the query is not percent-encoded UTF-8",
+        ));
+    }
+    if key_values::route::split(&path).is_some() {
+        return Box::pin(answer_keys(
+            server,
+            parts,
+            Request::new(method(&parts.method)?, path, user),
+            flow,
+            body,
+        ))
+        .await;
+    }
+    #[cfg(feature = "wasm")]
+    if coracle_node_driver::component::route::target_of(&path).is_some() {
+        return Box::pin(call(
+            server,
+            parts,
+            Request::new(method(&parts.method)?, path, user),
+            flow,
+            body,
+        ))
+        .await;
+    }
+    if let Some(verb) = Verb::of_path(&path) {
+        return Box::pin(answer_manifest(server, parts, (user, verb), flow, body)).await;
+    }
+    if parts.method == http::Method::GET
+        && coracle_node_driver::usage::pages::OWN_PATHS.contains(&path.as_str())
+    {
+        // A kubelet authorizes these as `nodes/metrics` and `nodes/stats`.
+        let node = &server.api.data_plane.node;
+        let _turn = wait_for_turn(flow).await?;
+        let mut request = Request::new(Method::Get, format!("/api/v1/nodes/{node}{path}"), user);
+        request.headers = passed_headers(&parts.headers);
+        check_head(server, &request).await?;
+        return tunnel::node_metrics(server, node, &path, parts);
+    }
+    if path == "/metrics" || path.starts_with("/coracle/") {
+        // Only a client with rights over the whole cluster gets as far as the body.
+        let _turn = wait_for_turn(flow).await?;
+        return admin::serve(server, parts, &path, &user, &mut body).await;
+    }
+    let mut request = Request {
+        method: method(&parts.method)?,
+        path,
+        query: query(parts.uri.query().unwrap_or_default()),
+        content_type: header(&parts.headers, "content-type"),
+        accept: accept(&parts.headers),
+        user_agent: header(&parts.headers, "user-agent"),
+        headers: passed_headers(&parts.headers),
+        body: coracle_api::Body::Empty,
+        user: user.clone(),
+    };
+    if flow.is_some()
+        && !body.is_empty()
+        && let Err(status) = check_head(server, &request).await
+    {
+        audited.arrived(&request);
+        return Err(status);
+    }
+    // The server does not read a body that it proxies to a pod.
+    let mut passed_on = Body::empty();
+    if is_proxy(&request.path) {
+        passed_on = body.take();
+    } else {
+        let body = body.read(server, server.api.options.max_body).await?;
+        if !body.is_empty() {
+            request.body = coracle_api::Body::Bytes(body);
+        }
+    }
+    audited.arrived(&request);
+    let faults = Interception::begin(server, &parts.extensions, &request).await;
+    let mut turn = wait_for_turn(flow).await?;
+    let head = request.method == Method::Head;
+    let answer = match &faults {
+        Some(faults) => Box::pin(faults.answer(server, request, turn.as_mut())).await,
+        None => Some(
+            server
+                .api
+                .answer_client(parts.extensions.get(), request, turn.as_mut())
+                .await,
+        ),
+    };
+    let answer = match answer {
+        Some(Answer::List(listing)) if audited.keeps_answers() => {
+            Answer::Response(listing.into_response())
+        }
+        Some(answer) => answer,
+        None => return Ok(faults::broken()),
+    };
+    // The client sets the pace of the rest, so the request gives up its slot.
+    drop(turn);
+    let permit = || flow.map(Flow::stream).transpose();
+    match answer {
+        Answer::Response(mut response) => {
+            audited.answered(&response);
+            if head {
+                response.body.clear();
+            }
+            Ok(body::respond(response, parts))
+        }
+        Answer::List(listing) if head => Ok(body::plain(listing.head().clone())),
+        Answer::List(listing) => Ok(body::list(*listing, parts)),
+        Answer::Watch(watcher) => {
+            audited.streams();
+            let permit = permit()?;
+            match websocket::asked(parts).await? {
+                Some(websocket) => {
+                    watch::tell(server, watcher, permit, faults, websocket, &parts.headers)
+                }
+                None => Ok(watch::respond(server, watcher, permit, faults)),
+            }
+        }
+        Answer::Tunnel(tunnel) => {
+            dashboard::check_tunnel(parts, &tunnel)?;
+            audited.streams();
+            let permit = permit()?;
+            let mut response = if let Some((network, member)) = tunnel::elsewhere(server, &tunnel) {
+                network
+                    .pass_on(member, &user, parts, passed_on, permit.clone())
+                    .await?
+            } else {
+                // The pod itself answers a proxied WebSocket upgrade.
+                let websocket =
+                    if let TunnelSpec::Proxy { .. } | TunnelSpec::Aggregated { .. } = tunnel {
+                        None
+                    } else {
+                        websocket::asked(parts).await?
+                    };
+                tunnel::respond(
+                    server,
+                    tunnel,
+                    websocket,
+                    (parts, permit.clone()),
+                    passed_on,
+                )
+                .await?
+            };
+            dashboard::sandbox(parts, &mut response);
+            Ok(response.map(|body| body::holding(body, permit)))
+        }
+    }
+}
+
+/// Reads or writes the guests' key-value store. A write may wait for its account's rate, so it
+/// holds no request slot.
+async fn answer_keys(
+    server: &HttpServer,
+    parts: &Parts,
+    mut request: Request,
+    flow: Option<&Flow>,
+    mut body: RequestBody,
+) -> Result<Response<Body>, Status> {
+    request.headers = passed_headers(&parts.headers);
+    request.query = query(parts.uri.query().unwrap_or_default());
+    let turn = wait_for_turn(flow).await?;
+    let operation = key_values::route::authorize(&server.api.key_values, &request).await?;
+    drop(turn);
+    let _permit = flow.map(Flow::stream).transpose()?;
+    let value = body
+        .read(server, coracle_key_value::VALUE_BYTES_MAX)
+        .await?;
+    key_values::route::respond(&server.api.key_values, operation, value)
+        .await
+        .map(body::plain)
+}
+
+/// Calls a function of a pod. The guest sets the pace, so the call counts as a stream and holds no
+/// request slot.
+#[cfg(feature = "wasm")]
+async fn call(
+    server: &HttpServer,
+    parts: &Parts,
+    mut request: Request,
+    flow: Option<&Flow>,
+    mut body: RequestBody,
+) -> Result<Response<Body>, Status> {
+    use coracle_node_driver::component::{remote, route};
+    // Any web page can make a browser post plain text, with the user's certificate or to
+    // `kubectl proxy`.
+    if parts.headers.contains_key("origin")
+        && header(&parts.headers, "content-type").as_deref() != Some("application/wave")
+    {
+        let message = "a browser must send a call as application/wave";
+        return Err(Status::failure(
+            415,
+            Some(coracle_api::Reason::UnsupportedMediaType),
+            message,
+        ));
+    }
+    request.headers = passed_headers(&parts.headers);
+    request.query = query(parts.uri.query().unwrap_or_default());
+    let turn = wait_for_turn(flow).await?;
+    server.replica.read().await?;
+    let client = route::authorize(server.reach(), &server.api.options, &request)?;
+    drop(turn);
+    let _permit = flow.map(Flow::stream).transpose()?;
+    route::respond(&client, &body.read(server, remote::CALL_BYTES_MAX).await?)
+        .await
+        .map(body::plain)
+}
+
+/// A user in the process, whose requests pass the router.
+pub fn caller(server: &Arc<HttpServer>, user: UserInfo) -> Caller {
+    let mut extensions = http::Extensions::new();
+    extensions.insert(Trusted(user));
+    let router = router(Arc::clone(server));
+    let views = server.replica.views.clone();
+    Caller {
+        router,
+        views,
+        extensions,
+        headers: HeaderMap::new(),
+    }
+}
+
+/// Applies or deletes a whole manifest. The route needs no role, because each object becomes a
+/// request of the client's own.
+async fn answer_manifest(
+    server: &Arc<HttpServer>,
+    parts: &Parts,
+    (user, verb): (UserInfo, Verb),
+    flow: Option<&Flow>,
+    mut body: RequestBody,
+) -> Result<Response<Body>, Status> {
+    if user.name == UserInfo::anonymous().name {
+        check_head(
+            server,
+            &Request::new(Method::Post, verb.path(), user.clone()),
+        )
+        .await?;
+    }
+    let options = route::options(parts, query(parts.uri.query().unwrap_or_default()))?;
+    let text = body.read(server, route::MANIFEST_BYTES_MAX).await?;
+    // The objects' requests take slots of their own, so this one counts as a stream after the
+    // reading.
+    let turn = wait_for_turn(flow).await?;
+    let _permit = flow.map(Flow::stream).transpose()?;
+    let manifest = route::read(&text);
+    let length = text.len();
+    drop((text, turn));
+    let report = match manifest {
+        Ok(manifest) => {
+            body.count(length + route::size(&manifest))?;
+            let mut caller = caller(server, user);
+            if let Some(Outside { from, .. }) = parts.extensions.get() {
+                caller.extensions.insert(Outside {
+                    movement: Arc::default(),
+                    from: *from,
+                });
+            }
+            if let Some(credential) = parts.extensions.get::<Credential>() {
+                caller.extensions.insert(credential.clone());
+            }
+            let is_passed = |name: &str| name == "user-agent" || name.starts_with("impersonate-");
+            for (name, value) in parts
+                .headers
+                .iter()
+                .filter(|(name, _)| is_passed(name.as_str()))
+            {
+                caller.headers.append(name, value.clone());
+            }
+            route::run(&caller, verb, &options, &manifest).await
+        }
+        Err(report) => report,
+    };
+    Ok(body::respond(
+        route::respond(&report, accept(&parts.headers).as_deref()),
+        parts,
+    ))
+}
+
+/// Refuses an unauthorized request before reading its body. A refusal is judged again in a view
+/// that is up to date.
+async fn check_head(server: &HttpServer, request: &Request) -> Result<(), Status> {
+    if check_request(&server.api.options, &server.replica.view(), request).is_ok() {
+        return Ok(());
+    }
+    server.replica.read().await?;
+    check_request(&server.api.options, &server.replica.view(), request)
+}
+
+/// Whether a path is one of health or version.
+fn is_always_answered(path: &str) -> bool {
+    let below = |root: &&str| {
+        path.strip_prefix(*root)
+            .is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+    };
+    ALWAYS_ANSWERED.iter().any(below)
+}
+
+fn method(method: &http::Method) -> Result<Method, Status> {
+    Ok(match *method {
+        http::Method::GET => Method::Get,
+        http::Method::HEAD => Method::Head,
+        http::Method::OPTIONS => Method::Options,
+        http::Method::POST => Method::Post,
+        http::Method::PUT => Method::Put,
+        http::Method::PATCH => Method::Patch,
+        http::Method::DELETE => Method::Delete,
+        _ => return Err(Status::method_not_allowed()),
+    })
+}
+
+fn header(headers: &HeaderMap, name: &str) -> Option<String> {
+    headers
+        .get(name)
+        .and_then(|value| value.to_str().ok())
+        .map(str::to_owned)
+}
+
+/// Several `Accept` lines count as one.
+fn accept(headers: &HeaderMap) -> Option<String> {
+    let lines: Vec<&str> = headers
+        .get_all(http::header::ACCEPT)
+        .iter()
+        .filter_map(|value| value.to_str().ok())
+        .collect();
+    if lines.is_empty() {
+        None
+    } else {
+        Some(lines.join(","))
+    }
+}
+
+fn passed_headers(headers: &HeaderMap) -> Vec<(String, String)> {
+    let mut passed = Vec::new();
+    for (name, value) in headers {
+        let name = name.as_str();
+        if (PASSED_HEADERS.contains(&name) || name.starts_with("impersonate-extra-"))
+            && let Ok(value) = value.to_str()
+        {
+            passed.push((name.to_owned(), value.to_owned()));
+        }
+    }
+    passed
+}
+
+fn decode_path(path: &str) -> Result<String, Status> {
+    percent::decode_text(path)
+        .ok_or_else(|| Status::bad_request("the path is not percent-encoded UTF-8"))
+}
+
+/// The pairs of a query; a pair that cannot be decoded is left out, as Go's parser does.
+pub fn query(text: &str) -> Vec<(String, String)> {
+    let decode = |text: &str| percent::decode_text(&text.replace('+', " "));
+    text.split('&')
+        .filter(|pair| !pair.is_empty())
+        .filter_map(|pair| {
+            let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
+            Some((decode(name)?, decode(value)?))
+        })
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+
+    use super::*;
+
+    #[test]
+    fn queries_and_paths_are_decoded_as_go_decodes_them() {
+        let pairs = query("labelSelector=app%3Dweb%2Ctier+in+(a)&watch&bad=%zz");
+        assert_eq!(
+            pairs,
+            [
+                ("labelSelector".into(), "app=web,tier in (a)".into()),
+                ("watch".into(), String::new())
+            ]
+        );
+        assert_eq!(decode_path("/api/v1/a%2Bb+c").unwrap(), "/api/v1/a+b+c");
+    }
+}

@@ -1,0 +1,106 @@
+//! The page's files, exactly as they are in `crates/server/dashboard`. They contain no data of the
+//! cluster, so they are public.
+
+use axum::body::Body;
+use coracle_api::Status;
+use http::header::{ACCEPT, AUTHORIZATION};
+use http::request::Parts;
+use http::{Method, Response};
+
+use crate::http::{Certified, body};
+
+/// The path of the page.
+pub(super) const ROOT: &str = "/dashboard/";
+
+macro_rules! files {
+    ($($name:literal),* $(,)?) => { &[$(($name, include_str!(concat!("../../../dashboard/", $name)))),*] };
+}
+
+/// Names and contents.
+pub(super) const FILES: &[(&str, &str)] = files![
+    "actions.js",
+    "api.js",
+    "calls.js",
+    "dom.js",
+    "events.js",
+    "health.js",
+    "icon.svg",
+    "index.html",
+    "keyboard.js",
+    "kinds.js",
+    "list.js",
+    "live.js",
+    "logs.js",
+    "main.js",
+    "object.js",
+    "overview.js",
+    "screen.js",
+    "style.css",
+    "terminal.js",
+    "why.js",
+];
+
+/// Trusted Types without a policy make the browser refuse every assignment of a string as HTML or
+/// script.
+const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
+    base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'";
+const HEADERS: [(&str, &str); 5] = [
+    ("content-security-policy", POLICY),
+    ("cross-origin-opener-policy", "same-origin"),
+    ("cross-origin-resource-policy", "same-origin"),
+    ("referrer-policy", "no-referrer"),
+    ("x-content-type-options", "nosniff"),
+];
+
+/// A file of the page, or the way to it. `None` for a request to the API.
+pub(in crate::http) fn respond(parts: &Parts) -> Option<Result<Response<Body>, Status>> {
+    let path = parts.uri.path();
+    if path == ROOT.trim_end_matches('/') || (path == "/" && is_visitor(parts)) {
+        let mut response = coracle_api::Response::text(302, String::new());
+        response.headers.push(("location", ROOT.into()));
+        return Some(Ok(body::plain(response)));
+    }
+    path.strip_prefix(ROOT).map(|name| {
+        file(
+            &parts.method,
+            if name.is_empty() { "index.html" } else { name },
+        )
+    })
+}
+
+/// Whether the client is a browser without credentials.
+fn is_visitor(parts: &Parts) -> bool {
+    parts
+        .headers
+        .get(ACCEPT)
+        .is_some_and(|accept| accept.as_bytes().starts_with(b"text/html"))
+        && !parts.headers.contains_key(AUTHORIZATION)
+        && parts.extensions.get::<Certified>().is_none()
+}
+
+fn file(method: &Method, name: &str) -> Result<Response<Body>, Status> {
+    if !matches!(*method, Method::GET | Method::HEAD) {
+        return Err(Status::method_not_allowed());
+    }
+    let (_, text) = FILES
+        .iter()
+        .find(|(known, _)| *known == name)
+        .ok_or_else(Status::unknown_path)?;
+    let media = match name.rsplit('.').next() {
+        Some("html") => "text/html; charset=utf-8",
+        Some("css") => "text/css; charset=utf-8",
+        Some("svg") => "image/svg+xml",
+        _ => "text/javascript; charset=utf-8",
+    };
+    let headers = HEADERS
+        .into_iter()
+        .chain([("content-type", media)])
+        .map(|(name, value)| (name, value.into()))
+        .collect();
+    Ok(body::plain(coracle_api::Response {
+        status: 200,
+        headers,
+        body: vec![(*text).into()],
+        ..Default::default()
+    }))
+}

@@ -1,0 +1,14 @@
+use super::*;
+
+#[test]
+fn all_files_of_the_page_are_served_and_stay_under_300_kb() {
+    let folder = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/dashboard")).unwrap();
+    assert_eq!(folder.count(), files::FILES.len());
+    assert!(
+        files::FILES
+            .iter()
+            .map(|(_, text)| text.len())
+            .sum::<usize>()
+            < 300_000
+    );
+}

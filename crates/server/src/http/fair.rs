@@ -1,0 +1,577 @@
+//! Fair queuing: under overload clients take turns, and a flooding client delays only itself.
+//!
+//! The queue gives slots to clients round-robin, not in the order of requests. So a light client
+//! waits for one free slot, however many requests other clients send.
+//!
+//! A client keeps a stream or a body for as long as it likes, so turns cannot share them. Instead a
+//! client may hold only as much as remains free: the first gets half, the next a quarter. The names
+//! "flow" and "priority level" are those of API Priority and Fairness.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use coracle_api::{Reason, Status, StatusDetails, UserInfo};
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+use crate::limits::Limits;
+
+/// How many clients are remembered that have nothing under way: for their rates.
+const IDLE_MAX: usize = 1_000;
+/// Over how many seconds a rate is an average.
+const RATE_SECONDS: f64 = 2.0;
+
+/// The flow of the other members' own requests.
+const MEMBERS: &str = "system:coracle:members";
+
+/// Two queues with the same limits: one for `system:masters` and the members, and one for all other
+/// clients.
+#[derive(Debug)]
+pub struct PriorityLevels {
+    system: Arc<FairQueue>,
+    workload: Arc<FairQueue>,
+}
+
+/// The requests that count together: those of a user, or of all ServiceAccounts of a namespace.
+#[derive(Debug)]
+pub struct Flow {
+    queue: Arc<FairQueue>,
+    client: Arc<str>,
+}
+
+/// Decides which request runs next.
+#[derive(Debug)]
+struct FairQueue {
+    is_system: bool,
+    limits: Limits,
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    running: usize,
+    streams: usize,
+    body_bytes: usize,
+    clients: BTreeMap<Arc<str>, Client>,
+    /// Clients that wait, each once.
+    circle: VecDeque<Arc<str>>,
+}
+
+#[derive(Debug)]
+struct Client {
+    running: usize,
+    streams: usize,
+    body_bytes: usize,
+    waiting: VecDeque<oneshot::Sender<Turn>>,
+    /// The remaining tokens of the rate limit, as of the last refill.
+    tokens: f64,
+    at: Instant,
+}
+
+/// A slot, until it is dropped.
+#[derive(Debug)]
+pub(crate) struct Turn {
+    queue: Arc<FairQueue>,
+    client: Arc<str>,
+}
+
+/// A place for a stream, until it is dropped.
+#[derive(Debug)]
+pub(crate) struct StreamPermit {
+    queue: Arc<FairQueue>,
+    client: Arc<str>,
+}
+
+/// The counted bytes of one body, until it is dropped.
+#[derive(Debug)]
+pub(crate) struct BodyShare {
+    queue: Arc<FairQueue>,
+    client: Arc<str>,
+    bytes: usize,
+}
+
+impl PriorityLevels {
+    pub fn new(limits: &Limits) -> Self {
+        let level = |is_system| {
+            Arc::new(FairQueue {
+                is_system,
+                limits: limits.clone(),
+                state: Mutex::default(),
+            })
+        };
+        Self {
+            system: level(true),
+            workload: level(false),
+        }
+    }
+
+    /// The bounds of each level.
+    pub(crate) fn limits(&self) -> &Limits {
+        &self.system.limits
+    }
+
+    /// The flow of an authenticated user. An impersonation does not change it.
+    pub(crate) fn flow(&self, user: &UserInfo) -> Flow {
+        let account = user
+            .name
+            .strip_prefix("system:serviceaccount:")
+            .and_then(|rest| rest.split_once(':'));
+        let client = match account {
+            Some((namespace, _)) => format!("system:serviceaccounts:{namespace}").into(),
+            None => user.name.as_str().into(),
+        };
+        Flow {
+            queue: Arc::clone(self.level(user.is_master())),
+            client,
+        }
+    }
+
+    /// The flow of the other members.
+    pub(crate) fn members(&self) -> Flow {
+        Flow {
+            queue: Arc::clone(&self.system),
+            client: MEMBERS.into(),
+        }
+    }
+
+    fn level(&self, is_system: bool) -> &Arc<FairQueue> {
+        if is_system {
+            &self.system
+        } else {
+            &self.workload
+        }
+    }
+}
+
+impl Flow {
+    /// Waits for a slot.
+    ///
+    /// # Errors
+    ///
+    /// 429 when the client asks too often, too many of its requests wait, or this one waited too
+    /// long.
+    pub(crate) async fn turn(&self) -> Result<Turn, Status> {
+        self.queue.take(&self.client).await
+    }
+
+    /// A place for a watch, a log or a tunnel.
+    ///
+    /// # Errors
+    ///
+    /// 429 when no place is free, or the client has too many.
+    pub(crate) fn stream(&self) -> Result<Arc<StreamPermit>, Status> {
+        self.queue.stream(&self.client)
+    }
+
+    /// A share of no bytes yet.
+    pub(crate) fn body_share(&self) -> BodyShare {
+        BodyShare {
+            queue: Arc::clone(&self.queue),
+            client: Arc::clone(&self.client),
+            bytes: 0,
+        }
+    }
+}
+
+impl BodyShare {
+    /// Raises the share to `bytes`, unless it has as many.
+    ///
+    /// # Errors
+    ///
+    /// 429 when the client would then hold more bytes than remain free.
+    pub(crate) fn grow_to(&mut self, bytes: usize) -> Result<(), Status> {
+        let Some(more) = bytes.checked_sub(self.bytes).filter(|more| *more > 0) else {
+            return Ok(());
+        };
+        let mut state = self.queue.lock();
+        let State {
+            body_bytes,
+            clients,
+            ..
+        } = &mut *state;
+        let (_, client) = self.queue.client(clients, &self.client);
+        if client.body_bytes + more
+            > self
+                .queue
+                .limits
+                .body_bytes
+                .saturating_sub(*body_bytes + more)
+        {
+            return Err(too_many(
+                "the bodies of the user's requests take too much memory",
+            ));
+        }
+        *body_bytes += more;
+        client.body_bytes += more;
+        self.bytes = bytes;
+        Ok(())
+    }
+}
+
+impl Drop for BodyShare {
+    fn drop(&mut self) {
+        let mut state = self.queue.lock();
+        state.body_bytes -= self.bytes;
+        if let Some(client) = state.clients.get_mut(&self.client) {
+            client.body_bytes -= self.bytes;
+        }
+    }
+}
+
+impl FairQueue {
+    async fn take(self: &Arc<Self>, client: &str) -> Result<Turn, Status> {
+        let waiting = match self.ask(client)? {
+            Asked::Go(turn) => return Ok(turn),
+            Asked::Wait(waiting) => waiting,
+        };
+        match tokio::time::timeout(self.limits.wait, waiting).await {
+            Ok(Ok(turn)) => Ok(turn),
+            _ => Err(too_many("the request waited too long for its turn")),
+        }
+    }
+
+    fn ask(self: &Arc<Self>, name: &str) -> Result<Asked, Status> {
+        let mut state = self.lock();
+        let State {
+            running,
+            clients,
+            circle,
+            ..
+        } = &mut *state;
+        let (key, client) = self.client(clients, name);
+        if !client.spend(self.limits.rate_per_client) {
+            return Err(too_many("the user makes too many requests a second"));
+        }
+        // While a slot is free, no eligible request is waiting.
+        if *running < self.limits.requests && client.running < self.limits.requests_per_client {
+            *running += 1;
+            client.running += 1;
+            return Ok(Asked::Go(Turn {
+                queue: Arc::clone(self),
+                client: key,
+            }));
+        }
+        if client.waiting.len() >= self.limits.waiting_per_client {
+            // Cancelled requests are still in the queue.
+            client.waiting.retain(|waiting| !waiting.is_closed());
+        }
+        if client.waiting.len() >= self.limits.waiting_per_client {
+            return Err(too_many("too many requests of the user wait"));
+        }
+        let (sender, receiver) = oneshot::channel();
+        if client.waiting.is_empty() {
+            circle.push_back(key);
+        }
+        client.waiting.push_back(sender);
+        Ok(Asked::Wait(receiver))
+    }
+
+    fn stream(self: &Arc<Self>, name: &str) -> Result<Arc<StreamPermit>, Status> {
+        let mut state = self.lock();
+        let State {
+            streams, clients, ..
+        } = &mut *state;
+        let (key, client) = self.client(clients, name);
+        if *streams >= self.limits.streams {
+            return Err(too_many("too many watches, logs and tunnels are open"));
+        }
+        if client.streams
+            >= self
+                .limits
+                .streams_per_client
+                .min(self.limits.streams - *streams)
+        {
+            return Err(too_many(
+                "the user has too many watches, logs and tunnels open",
+            ));
+        }
+        *streams += 1;
+        client.streams += 1;
+        Ok(Arc::new(StreamPermit {
+            queue: Arc::clone(self),
+            client: key,
+        }))
+    }
+
+    fn client<'a>(
+        &self,
+        clients: &'a mut BTreeMap<Arc<str>, Client>,
+        name: &str,
+    ) -> (Arc<str>, &'a mut Client) {
+        let known = clients
+            .get_key_value(name)
+            .map(|(name, _)| Arc::clone(name));
+        let key = known.unwrap_or_else(|| {
+            if clients.len() > IDLE_MAX {
+                clients.retain(|_, client| {
+                    client.running + client.streams + client.body_bytes > 0
+                        || !client.waiting.is_empty()
+                });
+            }
+            name.into()
+        });
+        let burst = f64::from(self.limits.rate_per_client) * RATE_SECONDS;
+        let fresh = || Client {
+            running: 0,
+            streams: 0,
+            body_bytes: 0,
+            waiting: VecDeque::new(),
+            tokens: burst,
+            at: Instant::now(),
+        };
+        (Arc::clone(&key), clients.entry(key).or_insert_with(fresh))
+    }
+
+    /// Gives free slots to the waiting clients in turn.
+    fn give(self: &Arc<Self>) {
+        let mut given = Vec::new();
+        let mut state = self.lock();
+        let State {
+            running,
+            clients,
+            circle,
+            ..
+        } = &mut *state;
+        // A client at its limit stays in the rotation and is skipped.
+        let mut passed = 0;
+        while *running < self.limits.requests && passed < circle.len() {
+            let Some(name) = circle.pop_front() else {
+                break;
+            };
+            let Some(client) = clients.get_mut(&name) else {
+                continue;
+            };
+            if client.running >= self.limits.requests_per_client {
+                circle.push_back(name);
+                passed += 1;
+                continue;
+            }
+            if let Some(waiting) = client.next_waiting() {
+                *running += 1;
+                client.running += 1;
+                given.push((
+                    waiting,
+                    Turn {
+                        queue: Arc::clone(self),
+                        client: Arc::clone(&name),
+                    },
+                ));
+                passed = 0;
+            }
+            if !client.waiting.is_empty() {
+                circle.push_back(name);
+            }
+        }
+        drop(state);
+        for (waiting, turn) in given {
+            // If the request was just cancelled, dropping the turn returns the slot.
+            let _ = waiting.send(turn);
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state
+            .lock()
+            .expect("nothing panics while it holds the lock")
+    }
+}
+
+enum Asked {
+    Go(Turn),
+    Wait(oneshot::Receiver<Turn>),
+}
+
+impl Client {
+    /// Takes one request off the rate; false when nothing is left of it.
+    fn spend(&mut self, rate: u32) -> bool {
+        let now = Instant::now();
+        let rate = f64::from(rate);
+        let earned = now.duration_since(self.at).as_secs_f64() * rate;
+        self.tokens = (self.tokens + earned).min(rate * RATE_SECONDS);
+        self.at = now;
+        let enough = self.tokens >= 1.0;
+        if enough {
+            self.tokens -= 1.0;
+        }
+        enough
+    }
+
+    /// The first that still waits.
+    fn next_waiting(&mut self) -> Option<oneshot::Sender<Turn>> {
+        while let Some(waiting) = self.waiting.pop_front() {
+            if !waiting.is_closed() {
+                return Some(waiting);
+            }
+        }
+        None
+    }
+}
+
+impl Turn {
+    /// Gives this slot back for one at the same level of other queues, unless it is of those
+    /// queues.
+    pub(crate) async fn move_to(&mut self, levels: &PriorityLevels) -> Result<(), Status> {
+        let queue = levels.level(self.queue.is_system);
+        if !Arc::ptr_eq(&self.queue, queue) {
+            *self = queue.take(&self.client).await?;
+        }
+        Ok(())
+    }
+}
+
+impl Drop for Turn {
+    fn drop(&mut self) {
+        let mut state = self.queue.lock();
+        state.running -= 1;
+        if let Some(client) = state.clients.get_mut(&self.client) {
+            client.running -= 1;
+        }
+        drop(state);
+        self.queue.give();
+    }
+}
+
+impl Drop for StreamPermit {
+    fn drop(&mut self) {
+        let mut state = self.queue.lock();
+        state.streams -= 1;
+        if let Some(client) = state.clients.get_mut(&self.client) {
+            client.streams -= 1;
+        }
+    }
+}
+
+/// Kubernetes' words, and why.
+pub(super) fn too_many(why: &str) -> Status {
+    let message = format!("Too many requests, please try again later: {why}");
+    let details = StatusDetails {
+        retry_after_seconds: 1,
+        ..StatusDetails::default()
+    };
+    Status::failure(429, Some(Reason::TooManyRequests), message).with_details(details)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    fn turns(change: impl FnOnce(&mut Limits)) -> Arc<FairQueue> {
+        let mut limits = Limits {
+            requests: 4,
+            requests_per_client: 3,
+            waiting_per_client: 2,
+            wait: Duration::from_hours(1),
+            ..Limits::default()
+        };
+        change(&mut limits);
+        PriorityLevels::new(&limits).workload
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn who_asks_for_little_goes_before_who_floods() {
+        let turns = turns(|limits| limits.waiting_per_client = 100);
+        let mut flood = Vec::new();
+        for _ in 0..3 {
+            flood.push(turns.take("flood").await.unwrap());
+        }
+        let order = Arc::new(Mutex::new(Vec::new()));
+        let mut tasks = Vec::new();
+        let mut wait = |client: &'static str| {
+            let turns = Arc::clone(&turns);
+            let order = Arc::clone(&order);
+            tasks.push(tokio::spawn(async move {
+                let turn = turns.take(client).await.unwrap();
+                order.lock().unwrap().push(client);
+                drop(turn);
+            }));
+        };
+        let last = turns.take("calm").await.unwrap();
+        for _ in 0..10 {
+            wait("flood");
+        }
+        tokio::task::yield_now().await;
+        wait("calm");
+        tokio::task::yield_now().await;
+        drop(last);
+        for task in tasks.drain(..).rev().take(1) {
+            task.await.unwrap();
+        }
+        assert_eq!(
+            *order.lock().unwrap(),
+            ["calm"],
+            "the flood has all that one may have"
+        );
+        drop(flood);
+        tokio::time::sleep(Duration::from_millis(1)).await;
+        assert_eq!(order.lock().unwrap().len(), 11);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn one_client_never_has_every_slot_and_its_queue_is_bounded() {
+        let turns = turns(|_| {});
+        let mut held = Vec::new();
+        for _ in 0..3 {
+            held.push(turns.take("a").await.unwrap());
+        }
+        let waiting: Vec<_> = (0..2).map(|_| turns.ask("a").unwrap()).collect();
+        assert!(waiting.iter().all(|asked| matches!(asked, Asked::Wait(_))));
+        let refused = turns.take("a").await.unwrap_err();
+        assert_eq!(
+            (refused.code, refused.details.unwrap().retry_after_seconds),
+            (429, 1)
+        );
+        turns.take("b").await.unwrap();
+        // A cancelled request frees its place.
+        drop(waiting);
+        assert!(matches!(turns.ask("a").unwrap(), Asked::Wait(_)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_request_waits_so_long_and_no_longer() {
+        let turns = turns(|limits| (limits.requests, limits.wait) = (1, Duration::from_secs(15)));
+        let held = turns.take("a").await.unwrap();
+        let begun = Instant::now();
+        let refused = turns.take("b").await.unwrap_err();
+        assert!(
+            refused.message.ends_with("waited too long for its turn"),
+            "{}",
+            refused.message
+        );
+        assert_eq!(begun.elapsed(), Duration::from_secs(15));
+        drop(held);
+        turns.take("b").await.unwrap();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_rate_is_an_average_of_two_seconds() {
+        let turns = turns(|limits| limits.rate_per_client = 10);
+        for _ in 0..20 {
+            turns.take("a").await.unwrap();
+        }
+        assert_eq!(turns.take("a").await.unwrap_err().code, 429);
+        turns.take("b").await.unwrap();
+        tokio::time::sleep(Duration::from_millis(501)).await;
+        for _ in 0..5 {
+            turns.take("a").await.unwrap();
+        }
+        assert_eq!(turns.take("a").await.unwrap_err().code, 429);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn streams_are_counted_apart_and_given_back() {
+        let turns = turns(|limits| (limits.streams, limits.streams_per_client) = (3, 2));
+        let a = [turns.stream("a").unwrap(), turns.stream("a").unwrap()];
+        assert_eq!(turns.stream("a").unwrap_err().code, 429);
+        let b = turns.stream("b").unwrap();
+        assert_eq!(
+            turns.stream("b").unwrap_err().code,
+            429,
+            "there are no more"
+        );
+        turns.take("a").await.unwrap();
+        drop((a, b));
+        turns.stream("b").unwrap();
+    }
+}

@@ -1,0 +1,291 @@
+//! The answers and the watches that the faults of an [`Injector`] give, and the route
+//! `/coracle/v1/faults`.
+
+use std::sync::Arc;
+
+use axum::body::Body;
+use bytes::Bytes;
+use coracle_api::{Reason, Revision, Status, StatusDetails};
+use coracle_apiserver::RequestInfo;
+use coracle_engine::{Published, QuorumLoss, Readiness, unavailable};
+use coracle_replica::replica::Replica;
+use coracle_store::View;
+use futures_util::stream::{
+    BoxStream, {self},
+};
+use futures_util::{Stream, StreamExt as _};
+use serde::Deserialize;
+use serde_json::{Value, json};
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use crate::fault::injector::{Exchange, Hold, Injector};
+use crate::fault::{Effect, Fault, Subject, without_group};
+
+/// Marks the requests of a test's client, which has faults of its own.
+#[derive(Clone, Debug)]
+pub struct Tested {
+    pub injector: Arc<Injector>,
+    /// Cancelling it ends the controller that sent the request.
+    pub controller: Option<CancellationToken>,
+}
+
+/// Marks a response whose connection breaks.
+#[derive(Clone, Copy, Debug)]
+pub struct Broken;
+
+/// A request on its way through an injector. `server.rs` has the steps that need the server.
+pub(super) struct Interception {
+    pub(super) tested: Tested,
+    pub(super) info: RequestInfo,
+    pub(super) subject: Subject,
+    pub(super) accepts_stale: bool,
+    pub(super) place: usize,
+    pub(super) fault: Option<Fault>,
+}
+
+impl Interception {
+    /// The frames of a watch, after its faults.
+    pub(super) fn frames(
+        self,
+        replica: Arc<Replica>,
+        frames: impl Stream<Item = Vec<Bytes>> + Send + 'static,
+    ) -> BoxStream<'static, Vec<Bytes>> {
+        let watch = Watch {
+            behind: self.tested.injector.behind(&self.subject),
+            injector: self.tested.injector,
+            subject: self.subject,
+            replica,
+            frames: frames.flat_map(stream::iter).boxed(),
+            older: None,
+        };
+        stream::unfold(watch, |mut watch| async move {
+            Some((vec![watch.next().await?], watch))
+        })
+        .boxed()
+    }
+}
+
+/// The response that stands for none: its connection or stream breaks before the body.
+pub(super) fn broken() -> http::Response<Body> {
+    let reset = std::io::Error::from(std::io::ErrorKind::ConnectionReset);
+    let mut response =
+        http::Response::new(Body::from_stream(stream::iter([Err::<Bytes, _>(reset)])));
+    response.extensions_mut().insert(Broken);
+    response
+}
+
+/// The refusals of kube-apiserver under load or without its etcd.
+pub(super) fn refusal(code: u16) -> Status {
+    match code {
+        429 => Status::failure(
+            code,
+            Some(Reason::TooManyRequests),
+            "Too many requests, please try again later.",
+        )
+        .with_details(StatusDetails {
+            retry_after_seconds: 1,
+            ..StatusDetails::default()
+        }),
+        503 => unavailable("the server is currently unable to handle the request"),
+        504 => Status::failure(
+            code,
+            Some(Reason::Timeout),
+            "Timeout: request did not complete within the allotted timeout",
+        ),
+        _ => Status::failure(code, None, "etcdserver: leader changed"),
+    }
+}
+
+/// A member that has seen nothing after this view.
+pub(super) struct Behind(pub(super) View);
+
+impl Published for Behind {
+    fn readiness(&self) -> Readiness {
+        Readiness::Current
+    }
+
+    fn view(&self) -> View {
+        self.0.clone()
+    }
+
+    fn last_view(&self) -> View {
+        self.0.clone()
+    }
+
+    fn quorum_loss(&self) -> Option<QuorumLoss> {
+        None
+    }
+}
+
+/// The parts of a frame that select it.
+#[derive(Deserialize)]
+struct Frame {
+    r#type: String,
+    object: FrameObject,
+}
+
+#[derive(Deserialize)]
+struct FrameObject {
+    metadata: FrameMetadata,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct FrameMetadata {
+    namespace: String,
+    name: String,
+    resource_version: String,
+    deletion_timestamp: Option<String>,
+}
+
+struct Watch {
+    injector: Arc<Injector>,
+    replica: Arc<Replica>,
+    subject: Subject,
+    frames: BoxStream<'static, Bytes>,
+    /// The revision of a server that is behind, and when it catches up.
+    behind: Option<(Revision, Instant)>,
+    /// The view that the client gets after this fault.
+    older: Option<(Hold, View)>,
+}
+
+impl Watch {
+    async fn next(&mut self) -> Option<Bytes> {
+        let frame = match &self.older {
+            Some((hold, view)) => tokio::select! {
+                biased;
+                () = hold.ended() => {
+                    self.injector.fall_behind(&self.subject, view.clone());
+                    return Some(self.expire());
+                }
+                frame = self.frames.next() => frame?,
+            },
+            None => self.frames.next().await?,
+        };
+        let Ok(Frame {
+            r#type,
+            object: FrameObject { metadata },
+        }) = serde_json::from_slice(&frame)
+        else {
+            return Some(frame);
+        };
+        let revision = Revision::parse(&metadata.resource_version).unwrap_or_default();
+        if let Some((_, until)) = self.behind.take_if(|(reached, _)| revision > *reached) {
+            tokio::time::sleep_until(until).await;
+            self.note("catches up");
+        }
+        let verb = match r#type.as_str() {
+            "ADDED" => "added",
+            "MODIFIED" => "modified",
+            "DELETED" => "deleted",
+            _ => return Some(frame),
+        };
+        let is_terminating = verb == "deleted" || metadata.deletion_timestamp.is_some();
+        let subject = Subject {
+            verb,
+            namespace: metadata.namespace,
+            name: metadata.name,
+            ..self.subject.clone()
+        };
+        let (_, fault) = self.injector.arrive(
+            Exchange {
+                subject,
+                is_terminating,
+                ..Exchange::default()
+            },
+            false,
+        );
+        let Some(fault) = fault else {
+            return Some(frame);
+        };
+        let hold = self.injector.hold(&fault);
+        if fault.effect() == Effect::OlderView {
+            let view = self.replica.view();
+            self.older = Some((hold, view.at(revision).unwrap_or(view)));
+            return Some(frame);
+        }
+        tokio::select! {
+            biased;
+            () = self.replica.shutdown.cancelled() => return None,
+            () = hold.ended() => {}
+        }
+        if fault.effect() == Effect::Relist {
+            return Some(self.expire());
+        }
+        self.note("catches up");
+        Some(frame)
+    }
+
+    fn note(&self, what: &str) {
+        self.injector.note(format!(
+            "the watch of {} {what}",
+            without_group(&self.subject.resource)
+        ));
+    }
+
+    /// The last frame of a watch whose revision the server has lost.
+    fn expire(&mut self) -> Bytes {
+        self.note("ends with 410");
+        self.frames = stream::empty().boxed();
+        self.older = None;
+        let status = Status::failure(
+            410,
+            Some(Reason::Expired),
+            "The resourceVersion for the provided watch is too old.",
+        );
+        [
+            br#"{"type":"ERROR","object":"#,
+            &status.to_json()[..],
+            b"}\n",
+        ]
+        .concat()
+        .into()
+    }
+}
+
+/// Lists, adds or removes the faults of this process. The caller has authorized the request.
+pub(super) fn serve(
+    injector: Option<&Injector>,
+    view: &View,
+    method: &http::Method,
+    body: &[u8],
+) -> Result<Value, Status> {
+    let Some(injector) = injector else {
+        return Err(Status::bad_request(
+            "this server injects no faults; start it with --allow-faults",
+        ));
+    };
+    match *method {
+        http::Method::GET => {}
+        http::Method::DELETE => injector.heal(),
+        http::Method::POST => {
+            let faults = read(body, view).map_err(Status::bad_request)?;
+            injector.inject(faults).map_err(Status::bad_request)?;
+        }
+        _ => return Err(Status::method_not_allowed()),
+    }
+    Ok(json!({ "items": injector.rules() }))
+}
+
+/// One fault or a list of them.
+fn read(body: &[u8], view: &View) -> Result<Vec<Fault>, String> {
+    let faults = if body.trim_ascii_start().starts_with(b"[") {
+        serde_json::from_slice(body)
+    } else {
+        serde_json::from_slice(body).map(|fault| vec![fault])
+    };
+    let check = |fault: Fault| {
+        if fault.effect() == Effect::Crash || fault.steps.is_some() {
+            return Err(
+                "only a test that runs the controller can use the effect \"crash\" and the field \"steps\"".into()
+            );
+        }
+        fault.checked(&view.registry())
+    };
+    faults
+        .map_err(|error| format!("the body is no fault: {error}"))?
+        .into_iter()
+        .map(check)
+        .collect()
+}

@@ -1,0 +1,256 @@
+//! The listening socket: TLS, HTTP/1.1 and HTTP/2 on one port, with bounds on unauthenticated
+//! connections.
+
+use std::convert::Infallible;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::Body;
+use coracle_credentials::keyring::{Credential, Holder};
+use coracle_credentials::tls::{Authority, ServerCertificate};
+use coracle_network::discard_unread;
+use coracle_peers::credentials::{CONTROL, is_peer};
+use coracle_peers::{Network, Transport};
+use coracle_replica::{Error, ErrorKind};
+use futures_util::FutureExt as _;
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::server::conn::auto;
+use socket2::{SockRef, TcpKeepalive};
+use tokio::net::{TcpListener, TcpStream};
+use tokio_rustls::LazyConfigAcceptor;
+use tokio_rustls::server::TlsStream;
+
+use super::connections::{Connections, Reserved};
+use super::request_body::WINDOW_BYTES;
+use super::stall::{Movement, Watched};
+use super::{Certified, Outside};
+use crate::http::HttpServer;
+
+/// How long a client may take for its TLS handshake.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a client may take for the head of a request.
+const HEAD_TIMEOUT: Duration = Duration::from_secs(30);
+/// The idle time before TCP keepalive starts, and the interval of its probes.
+const SILENCE: Duration = Duration::from_secs(30);
+const ASK_EVERY: Duration = Duration::from_secs(10);
+/// How large the head of a request may be.
+const HEAD_BYTES_MAX: usize = 64 << 10;
+const HEADERS_MAX: usize = 128;
+/// The interval of the check for stalled bodies.
+const STALL_LOOK: Duration = Duration::from_secs(5);
+/// Streams of one HTTP/2 connection: client-go keeps a watch per kind on one.
+const STREAMS_MAX: u32 = 1000;
+
+/// Takes the address, or says in one line why it cannot be had.
+pub async fn bind(address: SocketAddr) -> Result<TcpListener, Error> {
+    TcpListener::bind(address).await.map_err(|source| {
+        let hint = match source.kind() {
+            std::io::ErrorKind::AddrInUse => {
+                ": another program listens there; choose another with --listen ADDR:PORT"
+            }
+            std::io::ErrorKind::PermissionDenied => ": this user may not use that port",
+            _ => "",
+        };
+        Error::new(
+            ErrorKind::Listen,
+            format!("cannot listen on {address}{hint}"),
+        )
+        .because(source)
+    })
+}
+
+/// Where a connection leads: to the API server, or to the member behind it.
+#[derive(Clone, Debug)]
+pub struct Doors {
+    pub certificate: Arc<ServerCertificate>,
+    /// A test suite's configuration, in place of the certificate.
+    pub stand_in: Option<Arc<rustls::ServerConfig>>,
+    pub network: Option<Arc<Network>>,
+}
+
+/// Accepts connections until the cluster stops.
+pub async fn serve(server: Arc<HttpServer>, listener: TcpListener, doors: Doors) {
+    #[cfg(unix)]
+    let descriptors = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
+    #[cfg(not(unix))]
+    let descriptors = None;
+    let connections = Connections::new(server.access.requests.limits(), descriptors);
+    loop {
+        let accepted = tokio::select! {
+            accepted = listener.accept() => accepted,
+            () = server.replica.shutdown.cancelled() => return,
+        };
+        let (stream, from) = match accepted {
+            Ok(accepted) => accepted,
+            Err(error) => {
+                // Out of file descriptors, mostly: give others the time to close theirs.
+                tracing::warn!(%error, "cannot accept a connection");
+                tokio::time::sleep(Duration::from_millis(50)).await;
+                continue;
+            }
+        };
+        let Some(counted) = connections.enter(from.ip()) else {
+            tracing::debug!(%from, "too many connections are open");
+            continue;
+        };
+        let doors = doors.clone();
+        let server = Arc::clone(&server);
+        tokio::spawn(async move {
+            tokio::select! {
+                () = connection(&server, doors, (stream, from), counted.reserved.clone()) => {}
+                () = counted.displaced() => {}
+            }
+        });
+    }
+}
+
+/// Does the TLS handshake. For a peer's connection, also returns the peer network.
+async fn shake_hands(
+    doors: Doors,
+    authority: &Authority,
+    stream: TcpStream,
+) -> std::io::Result<(TlsStream<Transport>, Option<Arc<Network>>)> {
+    let start =
+        LazyConfigAcceptor::new(rustls::server::Acceptor::default(), Transport::Left(stream))
+            .await?;
+    let api = doors
+        .stand_in
+        .map_or_else(|| doors.certificate.config(authority), Ok);
+    match doors.network.filter(|_| is_peer(&start.client_hello())) {
+        Some(network) => {
+            let config = Arc::clone(&network.credentials.server);
+            Ok((start.into_stream(config).await?, Some(network)))
+        }
+        None => Ok((
+            start
+                .into_stream(api.map_err(std::io::Error::other)?)
+                .await?,
+            None,
+        )),
+    }
+}
+
+async fn connection(
+    server: &Arc<HttpServer>,
+    doors: Doors,
+    (stream, from): (TcpStream, SocketAddr),
+    reserved: Option<Arc<Reserved>>,
+) {
+    let _ = stream.set_nodelay(true);
+    let keepalive = TcpKeepalive::new()
+        .with_time(SILENCE)
+        .with_interval(ASK_EVERY);
+    let _ = SockRef::from(&stream).set_tcp_keepalive(&keepalive);
+    let identity = server.api.keyring.identity();
+    let handshake = tokio::time::timeout(
+        HANDSHAKE_TIMEOUT,
+        shake_hands(doors, &identity.authority, stream),
+    );
+    let stream = match handshake.await {
+        Ok(Ok((stream, Some(network)))) => {
+            // A member's other connections carry the traffic of pods, which could fill the reserve.
+            if let Some(reserved) =
+                reserved.filter(|_| stream.get_ref().1.alpn_protocol() == Some(CONTROL))
+            {
+                reserved.keep();
+            }
+            return network.accept(stream, from).await;
+        }
+        Ok(Ok((stream, None))) => stream,
+        Ok(Err(error)) => return tracing::debug!(%error, "TLS handshake failed"),
+        Err(_) => return tracing::debug!("TLS handshake took too long"),
+    };
+    let certificate = stream
+        .get_ref()
+        .1
+        .peer_certificates()
+        .and_then(<[_]>::first);
+    let user = certificate.and_then(|certificate| {
+        let user = coracle_credentials::tls::user_of(certificate)?;
+        let holder = Holder::User {
+            name: user.name.clone(),
+            signed_at: coracle_credentials::tls::signed_at(certificate),
+        };
+        Some((
+            Certified {
+                user,
+                expires: coracle_credentials::tls::end_of(certificate)?,
+            },
+            Credential::new(&identity, holder),
+        ))
+    });
+    let movement = Arc::new(Movement::default());
+    let stall = server.access.requests.limits().stall;
+    let outside = Outside {
+        movement: Arc::clone(&movement),
+        from: from.ip(),
+    };
+    let own = Arc::clone(server);
+    let service =
+        hyper::service::service_fn(move |mut request: hyper::Request<hyper::body::Incoming>| {
+            request.extensions_mut().insert(outside.clone());
+            if let Some((user, credential)) = &user {
+                request.extensions_mut().insert(credential.clone());
+                request.extensions_mut().insert(user.clone());
+            }
+            if let Some(reserved) = &reserved {
+                request.extensions_mut().insert(Arc::clone(reserved));
+            }
+            let is_head = request.method() == http::Method::HEAD;
+            let own = Arc::clone(&own);
+            // The box keeps hyper from copying the large future. With HTTP/2, hyper would send a
+            // body for HEAD.
+            discard_unread(request, |request| {
+                Box::pin(super::respond(own, request.map(Body::new)))
+            })
+            .map(move |response| {
+                Ok::<_, Infallible>(if is_head {
+                    response.map(|_| Body::empty())
+                } else {
+                    response
+                })
+            })
+        });
+    let mut builder = auto::Builder::new(TokioExecutor::new());
+    builder
+        .http1()
+        .timer(TokioTimer::new())
+        .header_read_timeout(HEAD_TIMEOUT)
+        .max_headers(HEADERS_MAX)
+        .max_buf_size(HEAD_BYTES_MAX);
+    builder
+        .http2()
+        .timer(TokioTimer::new())
+        .max_concurrent_streams(STREAMS_MAX)
+        .initial_connection_window_size(WINDOW_BYTES)
+        .max_header_list_size(HEAD_BYTES_MAX as u32)
+        .keep_alive_interval(Duration::from_secs(30))
+        .keep_alive_timeout(Duration::from_secs(20));
+    let stream = TokioIo::new(Watched::new(stream, Arc::clone(&movement), stall));
+    let connection = builder.serve_connection_with_upgrades(stream, service);
+    let mut connection = std::pin::pin!(connection);
+    tokio::select! {
+        () = stalled(&movement, stall) => return tracing::debug!("a client stopped reading its response"),
+        result = connection.as_mut() => {
+            if let Err(error) = result {
+                tracing::debug!(error = %error, "connection ended");
+            }
+            return;
+        }
+        () = server.replica.shutdown.cancelled() => {}
+    }
+    connection.as_mut().graceful_shutdown();
+    let _ = tokio::time::timeout(Duration::from_secs(2), connection).await;
+}
+
+/// Ends when a body of the connection stalls.
+async fn stalled(movement: &Movement, longest: Duration) {
+    let mut looks = tokio::time::interval(STALL_LOOK.min(longest));
+    loop {
+        looks.tick().await;
+        if movement.is_stalled(longest) {
+            return;
+        }
+    }
+}

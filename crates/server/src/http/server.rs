@@ -1,0 +1,297 @@
+//! The state behind a member's routes. Only the handlers of HTTP and the embedding API take it;
+//! other parts take single handles.
+
+use std::sync::Arc;
+
+use coracle_api::{Method, Request, Status, UserInfo};
+use coracle_apiserver::RequestInfo;
+use coracle_credentials::keyring::Credential;
+use coracle_disk::BackupSource;
+use coracle_engine::Answer;
+use coracle_network::services::OpenPorts;
+use coracle_node_driver::images::Images;
+use coracle_node_driver::logs::LogStore;
+use coracle_peers::transfer::Chunks;
+use coracle_replica::inbox::Message;
+use coracle_replica::metrics::Metrics;
+use coracle_replica::replica::{Replica, stopping};
+use coracle_replica::supervisor::Supervisor;
+use serde_json::{Value, json};
+use tokio::sync::{Semaphore, oneshot};
+
+use super::dashboard::Sessions;
+use super::fair::{PriorityLevels, Turn};
+use super::faults::{Behind, Interception, Tested, refusal};
+use crate::admit::Gate;
+use crate::api_server::ApiServer;
+use crate::audit::AuditLog;
+use crate::fault::injector::{Exchange, Injector, Outcome, Recorded};
+use crate::fault::{Effect, Fault, Subject};
+use crate::member_health::Origin;
+
+/// The annotation that causes a conflict.
+const CONFLICT_ANNOTATION: &str = "coracle.dev/conflict";
+
+/// Sessions, admission and limits for clients and joining machines.
+#[derive(Debug)]
+pub struct Access {
+    pub sessions: Sessions,
+    /// Whether a test suite has supplied the server's keys.
+    pub stands_in: bool,
+    /// The bounds on requests.
+    pub requests: PriorityLevels,
+    /// Bounds the WebAssembly images in memory, which are too large for
+    /// [`crate::limits::Limits::body_bytes`].
+    pub image_uploads: Semaphore,
+    /// The log of requests, where one is wanted.
+    pub audit: Option<Arc<AuditLog>>,
+    /// Lets other machines join, where the cluster can have more.
+    pub gate: Option<Gate>,
+}
+
+/// What a member serves over HTTP: the Kubernetes API, the logs of pods, and Coracle's own routes.
+#[derive(Debug)]
+pub struct HttpServer {
+    pub api: Arc<ApiServer>,
+    pub replica: Arc<Replica>,
+    pub supervisor: Arc<Supervisor>,
+    pub access: Access,
+    pub origin: Origin,
+    /// Without the identity, which can change.
+    pub backup: BackupSource,
+    pub images: Arc<Images>,
+    pub logs: Arc<LogStore>,
+    pub metrics: Arc<Metrics>,
+    /// The faults of all clients, where administrators may inject them.
+    pub faults: Option<Arc<Injector>>,
+    /// The key-value calls of the workers' pods.
+    pub keys_of_workers: coracle_node_driver::key_values::pods::Pods,
+    /// The ports that the members of this process hold for Services.
+    pub open_ports: Arc<OpenPorts>,
+}
+
+impl HttpServer {
+    /// The handles with which this member calls pods.
+    #[cfg(feature = "wasm")]
+    pub fn reach(&self) -> coracle_node_driver::component::Reach {
+        coracle_node_driver::component::Reach {
+            plane: Arc::clone(&self.api.data_plane),
+            images: Arc::clone(&self.images),
+        }
+    }
+
+    /// Makes a join token as [`crate::admit::create`] does, if another machine can join. Its maker
+    /// is the member whose token the client has, or else this one.
+    pub async fn join_token(
+        &self,
+        client: Option<&Credential>,
+        asked: &Value,
+    ) -> Result<Value, Status> {
+        self.replica.check_is_full()?;
+        if self.access.gate.is_none() {
+            let message = "no other machine can join this cluster: it is in memory, or its members share a process";
+            return Err(Status::bad_request(message));
+        }
+        let maker = client.and_then(|client| self.api.keyring.trust().member_of(client));
+        crate::admit::create(&self.api, maker.unwrap_or(self.origin.id), asked).await
+    }
+
+    /// A backup of everything that was acknowledged before now, in pieces; sealed with the keys to
+    /// the data, or with a passphrase. `with_files` adds the imported images and the files of local
+    /// volumes.
+    pub async fn save(
+        &self,
+        passphrase: Option<String>,
+        with_files: bool,
+    ) -> Result<Chunks, Status> {
+        self.replica.check_is_full()?;
+        self.replica.read().await?;
+        // A restored member follows its state to newer keys, never to older ones.
+        let source = BackupSource {
+            identity: self.api.keyring.identity().files(),
+            ..self.backup.clone()
+        };
+        let (reply, state) = oneshot::channel();
+        self.replica.brain.send(Message::State(reply)).await;
+        let (view, place) = state.await.map_err(|_| stopping())?;
+        let files = with_files.then(|| (self.api.copies(), self.api.volumes(), view.clone()));
+        let now = self.replica.now().wall;
+        let saved = tokio::task::spawn_blocking(move || {
+            coracle_node_driver::backup::save(&source, &view, place, now, passphrase.as_deref())
+        });
+        let saved = saved
+            .await
+            .map_err(|error| Status::internal(format!("the backup was not made: {error}")))?;
+        Ok(coracle_node_driver::backup::parts::stream(
+            saved.map_err(|error| Status::bad_request(error.to_string()))?,
+            files,
+        ))
+    }
+}
+
+impl Interception {
+    /// Counts a request, and waits for its delay. `None`: no injector applies, or the request names
+    /// no resource.
+    pub(super) async fn begin(
+        server: &HttpServer,
+        extensions: &http::Extensions,
+        request: &Request,
+    ) -> Option<Box<Self>> {
+        let of_server = || {
+            Some(Tested {
+                injector: server.faults.clone()?,
+                controller: None,
+            })
+        };
+        let tested = extensions.get::<Tested>().cloned().or_else(of_server)?;
+        let info = RequestInfo::of(&server.replica.view().registry(), request)?;
+        let slash = if info.subresource.is_empty() { "" } else { "/" };
+        let subject = Subject {
+            user: request.user.name.clone(),
+            user_agent: request.user_agent.clone().unwrap_or_default(),
+            verb: info.verb,
+            resource: format!("{}{slash}{}", info.key.resource, info.subresource),
+            namespace: info.key.namespace.to_string(),
+            name: info.key.name.to_string(),
+            is_conditional: info.is_conditional,
+        };
+        let accepts_stale =
+            matches!(info.verb, "list" | "watch") && request.param("resourceVersion") == Some("0");
+        let exchange = Exchange {
+            subject: subject.clone(),
+            accepts_stale,
+            ..Exchange::default()
+        };
+        let (place, fault) = tested
+            .injector
+            .arrive(exchange, tested.controller.is_some());
+        if let Some(fault) = fault
+            .as_ref()
+            .filter(|fault| fault.effect() == Effect::Delay)
+        {
+            tested.injector.wait(fault.duration()).await;
+        }
+        Some(Box::new(Self {
+            tested,
+            info,
+            subject,
+            accepts_stale,
+            place,
+            fault,
+        }))
+    }
+
+    /// Answers the request. `None`: the client gets no answer.
+    pub(super) async fn answer(
+        &self,
+        server: &HttpServer,
+        request: Request,
+        turn: Option<&mut Turn>,
+    ) -> Option<Answer> {
+        let injector = &self.tested.injector;
+        let effect = self.fault.as_ref().map(Fault::effect);
+        if effect == Some(Effect::Conflict) {
+            self.change_object(server, &request).await;
+        }
+        let revision = || {
+            server
+                .replica
+                .view()
+                .object(&self.info.key)
+                .map(|object| object.revision())
+        };
+        let before = revision();
+        let is_dry_run = request.param("dryRun").is_some();
+        let older = self
+            .accepts_stale
+            .then(|| injector.older_view(&self.subject))
+            .flatten();
+        let answer = match (&self.fault, older) {
+            (Some(fault), _) if fault.effect() == Effect::Error => {
+                Answer::Response(refusal(fault.code()).into())
+            }
+            (_, Some(view)) => {
+                injector.record(Recorded::Note(format!(
+                    "`{}` gets the older state",
+                    self.subject
+                )));
+                server
+                    .api
+                    .answer_from(&Behind(view), request, None, turn)
+                    .await
+            }
+            _ => server.api.answer(request, turn).await,
+        };
+        let mut outcome = Outcome {
+            code: Some(200),
+            ..Outcome::default()
+        };
+        if let Answer::Response(response) = &answer {
+            outcome.code = Some(response.status);
+            outcome.message = response
+                .failure()
+                .map(|status| status.message)
+                .unwrap_or_default();
+            if self.subject.is_write() && response.is_success() && !is_dry_run {
+                if self.subject.verb == "create" && self.info.subresource.is_empty() {
+                    outcome.created = response.value()["metadata"]["name"]
+                        .as_str()
+                        .map(str::to_owned);
+                }
+                let is_generated = outcome
+                    .created
+                    .as_ref()
+                    .is_some_and(|name| *name != self.subject.name);
+                outcome.has_changed =
+                    is_generated || self.subject.verb == "deletecollection" || revision() != before;
+            }
+        }
+        let answer = match effect {
+            Some(Effect::ErrorAfterWrite) => {
+                let status = Status::failure(500, None, "etcdserver: request timed out");
+                outcome.code = Some(status.code);
+                outcome.message.clone_from(&status.message);
+                Some(Answer::Response(status.into()))
+            }
+            Some(Effect::LostAnswer | Effect::Crash) => {
+                outcome.code = None;
+                None
+            }
+            _ => Some(answer),
+        };
+        injector.answered(self.place, outcome);
+        if let (Some(Effect::Crash), Some(controller)) = (effect, &self.tested.controller) {
+            controller.cancel();
+        }
+        answer
+    }
+
+    /// A conflict without a change would be a lie: a client may rely on the event that follows each
+    /// real one.
+    async fn change_object(&self, server: &HttpServer, request: &Request) {
+        // A client without the right to write must not cause writes.
+        if super::check_head(server, request).await.is_err() {
+            return;
+        }
+        for value in [json!("injected"), Value::Null] {
+            let patch = Request::new(
+                Method::Patch,
+                &self.info.path,
+                UserInfo::admin("coracle-faults"),
+            );
+            let patch =
+                patch.json(json!({"metadata": {"annotations": {CONFLICT_ANNOTATION: value}}}));
+            if let Some(status) = server
+                .api
+                .respond(patch.content_type("application/merge-patch+json"))
+                .await
+                .failure()
+            {
+                tracing::warn!(
+                    why = status.message,
+                    "the change that causes a conflict is refused"
+                );
+            }
+        }
+    }
+}

@@ -1,0 +1,149 @@
+//! Images that clients send: WebAssembly, which is taken in as a whole, and archives of containers'
+//! images, which pass through to Docker.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::{Body, BodyDataStream, HttpBody as _};
+use bytes::Bytes;
+use coracle_api::Status;
+use coracle_node_driver::images::{
+    ARCHIVE_BYTES_MAX, ARCHIVE_HEAD_BYTES, IMAGE_BYTES_MAX, ImageRecord, is_archive, is_for_docker,
+};
+use coracle_replica::replica::stopping;
+use futures_util::{Stream, StreamExt as _, stream};
+
+use super::request_body::{RequestBody, late, unreadable};
+use crate::http::HttpServer;
+
+/// How many WebAssembly images a member receives at one time. Each is whole in memory, and further
+/// uploads wait.
+pub const IMAGE_UPLOADS_MAX: usize = 2;
+
+/// Takes an image in under a name.
+pub async fn image(
+    server: &Arc<HttpServer>,
+    name: String,
+    body: Body,
+) -> Result<ImageRecord, Status> {
+    let stall = server.access.requests.limits().stall;
+    // Only a whole archive shows the kind of its image. One that is too large for WebAssembly, or
+    // of unknown size, goes to Docker unseen.
+    let may_be_wasm = body
+        .size_hint()
+        .upper()
+        .is_some_and(|size| size <= IMAGE_BYTES_MAX as u64);
+    let (head, rest) = begin(body, stall).await?;
+    let passes_through = is_archive(&head) && !may_be_wasm;
+    let whole = stream::iter([Ok(head)]).chain(rest);
+    if passes_through {
+        return server
+            .images
+            .load(&name, bounded(whole, stall, ARCHIVE_BYTES_MAX))
+            .await;
+    }
+    let _permit = server
+        .access
+        .image_uploads
+        .acquire()
+        .await
+        .map_err(|_| stopping())?;
+    let bytes = RequestBody::admit(None, Body::from_stream(whole))?
+        .read(server, IMAGE_BYTES_MAX)
+        .await?;
+    if is_for_docker(&bytes) {
+        return server
+            .images
+            .load(&name, stream::iter([io::Result::Ok(bytes)]))
+            .await;
+    }
+    let server = Arc::clone(server);
+    let imported = tokio::task::spawn_blocking(move || server.images.import(&name, &bytes)).await;
+    imported.map_err(|error| Status::internal(format!("the image was not imported: {error}")))?
+}
+
+/// Splits a body into the first bytes, which identify its format, and the rest.
+async fn begin(body: Body, stall: Duration) -> Result<(Bytes, BodyDataStream), Status> {
+    let mut pieces = body.into_data_stream();
+    let mut head = Vec::new();
+    while head.len() < ARCHIVE_HEAD_BYTES {
+        match tokio::time::timeout(stall, pieces.next())
+            .await
+            .map_err(|_| late())?
+        {
+            None => break,
+            Some(Ok(piece)) => head.extend_from_slice(&piece),
+            Some(Err(error)) => return Err(unreadable(&error)),
+        }
+    }
+    Ok((head.into(), pieces))
+}
+
+/// A body that breaks off where its client stalls or sends more than this: an archive that is not
+/// whole is not taken in.
+fn bounded(
+    pieces: impl Stream<Item = Result<Bytes, axum::Error>> + Send + 'static,
+    stall: Duration,
+    most: u64,
+) -> impl Stream<Item = io::Result<Bytes>> + Send + 'static {
+    stream::unfold(
+        (Box::pin(pieces), 0_u64),
+        move |(mut pieces, sent)| async move {
+            let piece = match tokio::time::timeout(stall, pieces.next()).await {
+                Err(_) => Err(io::Error::new(
+                    io::ErrorKind::TimedOut,
+                    "the archive did not come in time",
+                )),
+                Ok(next) => next?.map_err(io::Error::other),
+            };
+            let sent = sent + piece.as_ref().map_or(0, |piece| piece.len() as u64);
+            let too_large = || {
+                io::Error::new(
+                    io::ErrorKind::FileTooLarge,
+                    format!("the archive has over {most} bytes"),
+                )
+            };
+            Some((
+                if sent > most { Err(too_large()) } else { piece },
+                (pieces, sent),
+            ))
+        },
+    )
+}
+
+#[cfg(test)]
+mod tests {
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn an_archive_breaks_off_where_its_client_stalls_or_sends_too_much() {
+        let piece = || Ok(Bytes::from_static(b"1234"));
+        let stall = Duration::from_secs(1);
+        let all: Vec<_> = bounded(stream::iter([piece(), piece()]), stall, 8)
+            .collect()
+            .await;
+        assert!(all.len() == 2 && all.iter().all(Result::is_ok));
+        let mut stalls = Box::pin(bounded(
+            stream::iter([piece()]).chain(stream::pending()),
+            stall,
+            8,
+        ));
+        assert!(stalls.next().await.unwrap().is_ok());
+        assert_eq!(
+            stalls.next().await.unwrap().unwrap_err().kind(),
+            io::ErrorKind::TimedOut
+        );
+        let mut large = Box::pin(bounded(
+            stream::iter([piece(), piece(), piece()]),
+            stall,
+            11,
+        ));
+        assert!(large.next().await.unwrap().is_ok() && large.next().await.unwrap().is_ok());
+        assert_eq!(
+            large.next().await.unwrap().unwrap_err().kind(),
+            io::ErrorKind::FileTooLarge
+        );
+    }
+}

@@ -1,0 +1,25 @@
+//! A member's HTTP server: the Kubernetes API, Coracle's own routes and the dashboard.
+//!
+//! `coracle-apiserver` decides how to answer a Kubernetes request. This crate does the IO for it.
+//! Read the modules in this order:
+//!
+//! | module | holds |
+//! | --- | --- |
+//! | `http`, `limits` | the listener, the router, fairness between clients, watches and the dashboard |
+//! | `api_server`, `extensions` | the driver of one request, and calls of webhooks and aggregated servers |
+//! | `tunnel` | logs, exec and port-forward |
+//! | `audit`, `fault` | the audit log, and faults injected into requests |
+//! | `admit`, `peer_routes`, `workers` | the routes for joining machines, for other members and for workers |
+//! | `member_health` | the facts behind `coracle status` |
+
+pub mod admit;
+pub mod api_server;
+pub mod audit;
+pub mod extensions;
+pub mod fault;
+pub mod http;
+pub mod limits;
+pub mod member_health;
+mod peer_routes;
+mod tunnel;
+mod workers;

@@ -1,0 +1,204 @@
+//! The facts about members and this machine that no object holds. `coracle-why` puts them into
+//! words.
+
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
+
+use coracle_apiserver::store_quota;
+use coracle_base::Timestamp;
+use coracle_credentials::tls::ServerCertificate;
+use coracle_engine::{MemberRecord, Wants, small_members};
+use coracle_peers::MemberReport;
+use coracle_raft::MemberId;
+use coracle_replica::member_file::CONTROL_PLANE_ROLE;
+use coracle_replica::settings;
+use coracle_runtime::WORKER_ROLE;
+use coracle_why::{Certificate, Machine, Member, Members, Role};
+
+use crate::api_server::ApiServer;
+use crate::http::HttpServer;
+
+/// The facts of a member's own start.
+#[derive(Debug)]
+pub struct Origin {
+    pub id: MemberId,
+    pub started: Timestamp,
+    pub data_dir: Option<PathBuf>,
+    /// Set once the member listens.
+    pub certificate: OnceLock<Arc<ServerCertificate>>,
+}
+
+impl ApiServer {
+    /// The members that are not removed.
+    pub fn member_records(&self) -> Vec<MemberRecord> {
+        let mut records = MemberRecord::all(&self.replica.view());
+        if records.is_empty()
+            && let Some(network) = self.peers.network()
+        {
+            // After a start the view is empty until a leader is there, and the list is wanted most
+            // while none is.
+            records = network.roster.records();
+        }
+        records.retain(|record| record.wants != Wants::Removed);
+        records
+    }
+
+    /// The label of the role of this member's node.
+    pub fn node_role(&self) -> &'static str {
+        if self.replica.is_worker {
+            WORKER_ROLE
+        } else {
+            CONTROL_PLANE_ROLE
+        }
+    }
+}
+
+impl HttpServer {
+    /// The members, by the state of this member's connections.
+    pub fn member_health(&self) -> Members {
+        let own = self.origin.id;
+        let (leader, voters) = self.replica.leader_and_voters();
+        let mut records = self.api.member_records();
+        if records.is_empty() {
+            // A cluster that cannot grow keeps no list.
+            let addresses = Some(self.api.options.advertise.clone())
+                .filter(|address| !address.is_empty())
+                .into_iter()
+                .collect();
+            records.push(MemberRecord {
+                name: self.api.data_plane.node.clone(),
+                addresses,
+                ..MemberRecord::voter(own)
+            });
+        }
+        let member = |MemberRecord {
+                          id,
+                          name,
+                          addresses,
+                          wants,
+                          ..
+                      }| {
+            let votes = voters.contains(&id);
+            let role = match votes {
+                _ if self.api.peers.is_away(id) => Role::Away,
+                _ if leader == Some(id) => Role::Leader,
+                _ if wants == Wants::Worker => Role::Worker,
+                true => Role::Follower,
+                false => Role::Learner,
+            };
+            let lost = self.api.peers.lost_at(id).filter(|_| role == Role::Away);
+            let away_since = lost.map(|lost| (self.replica.now().wall - lost.elapsed()).rfc3339());
+            let address = addresses.into_iter().next();
+            let version = None;
+            let clock_offset = None;
+            let unreachable_at = None;
+            let is_separate = self.api.peers.is_separate(id);
+            Member {
+                id: id.0,
+                name,
+                role,
+                votes,
+                address,
+                version,
+                away_since,
+                clock_offset,
+                unreachable_at,
+                is_separate,
+            }
+        };
+        self.with_state_warnings(Members::new(
+            own.0,
+            records.into_iter().map(member).collect(),
+        ))
+    }
+
+    /// Adds the warnings that follow from the cluster's state, not from the connections.
+    fn with_state_warnings(&self, mut members: Members) -> Members {
+        let view = self.replica.view();
+        if let Some(why) = self.api.keyring.trust().unreadable {
+            members
+                .warnings
+                .push(format!("Authentication is restricted: {why}."));
+        }
+        if settings::are_unreadable(&view) {
+            let warning = "The cluster's settings cannot be read, so the strictest pod security applies and external IPs are denied. \
+                           Set them again with `coracle settings`.";
+            members.warnings.push(warning.into());
+        }
+        let small = small_members(&self.api.options, &view, self.origin.id);
+        members
+            .warnings
+            .extend(small.into_iter().map(|member| member.warning));
+        members
+    }
+
+    /// The members, after a question to each. A member that has just fallen silent delays the
+    /// answer by two seconds.
+    pub(crate) async fn probe_members(&self) -> Members {
+        let Members { own, items, .. } = self.member_health();
+        let asked = items.into_iter().map(|member| async move {
+            match self.api.peers.report(MemberId(member.id)).await {
+                Some(MemberReport { version, wall, .. }) => {
+                    let offset =
+                        wall.map_or(0, |wall| wall.as_secs() - self.replica.now().wall.as_secs());
+                    Member {
+                        version: Some(version),
+                        clock_offset: Some(offset),
+                        ..member
+                    }
+                }
+                None if member.id == own => member,
+                None => Member {
+                    role: Role::Away,
+                    unreachable_at: self.api.peers.failure(MemberId(member.id)),
+                    ..member
+                },
+            }
+        });
+        self.with_state_warnings(Members::new(
+            own,
+            futures_util::future::join_all(asked).await,
+        ))
+    }
+
+    /// The disk and the certificates of this member.
+    pub(crate) fn machine_facts(&self) -> Machine {
+        let Origin {
+            started,
+            data_dir,
+            certificate,
+            ..
+        } = &self.origin;
+        let (disk_free_bytes, disk_bytes) = data_dir.as_deref().and_then(disk_space).unzip();
+        let ends = [
+            ("authority", self.api.keyring.identity().authority.expires()),
+            ("server", certificate.get().and_then(|own| own.expires())),
+        ];
+        let certificates = ends.into_iter().filter_map(|(name, end)| {
+            Some(Certificate {
+                name: name.into(),
+                expires: end?.rfc3339(),
+            })
+        });
+        let data_dir = data_dir
+            .as_ref()
+            .map(|directory| directory.display().to_string());
+        let view = self.replica.view();
+        Machine {
+            started: started.rfc3339(),
+            data_dir,
+            disk_free_bytes,
+            disk_bytes,
+            store_bytes: view.size(None) as u64,
+            store_quota_bytes: Some(store_quota::of(&self.api.options, &view)),
+            certificates: certificates.collect(),
+        }
+    }
+}
+
+/// The free bytes and all bytes of the file system that a folder is on.
+pub fn disk_space(folder: &Path) -> Option<(u64, u64)> {
+    coracle_os::disk::space(folder)
+        .ok()
+        .map(|space| (space.bytes.available, space.bytes.capacity))
+}

@@ -1,0 +1,322 @@
+//! The routes that other members call over a bulk connection. `coracle_peers::bulk` has the client
+//! side, and [`workers`] has the routes that exist only for workers.
+
+use std::io;
+use std::sync::Arc;
+
+use axum::body::Body;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use coracle_api::Uid;
+use coracle_engine::worker::may_dial;
+use coracle_network::dialer::{self, PodPort};
+use coracle_peers::bulk::{
+    Answered, BODY_BYTES_MAX, Complete, Dial, HEAD_WAIT, PASSAGE, PeerHandler, Piece, USER, user_of,
+};
+use coracle_peers::snapshot::{PIECE_BYTES, StateId};
+use coracle_peers::{MemberReport, Network, tunnel, worker};
+use coracle_raft::{MemberId, Message as RaftMessage};
+use coracle_replica::inbox::SentSnapshot;
+use coracle_replica::replica::Replica;
+use coracle_replica::supervisor::Supervisor;
+use coracle_runtime::ByteStream;
+use futures_util::future::BoxFuture;
+use http::{HeaderValue, Method, Request, Response, StatusCode, header};
+use hyper::upgrade::OnUpgrade;
+use hyper_util::rt::TokioIo;
+use serde::Serialize;
+use tokio::time::timeout;
+use tokio_util::compat::TokioAsyncReadCompatExt as _;
+use tower::ServiceExt as _;
+
+use crate::http::request_body::RequestBody;
+use crate::http::{HttpServer, PassedOn, Trusted, body as http_body_of};
+use crate::workers;
+
+/// The body of a request for a connection, or for the addresses of a thousand members.
+const QUESTION_BYTES_MAX: usize = 8 << 10;
+
+impl PeerHandler for HttpServer {
+    fn replica(&self) -> &Replica {
+        &self.replica
+    }
+
+    fn supervisor(&self) -> &Supervisor {
+        &self.supervisor
+    }
+
+    fn answer(
+        self: Arc<Self>,
+        network: &Arc<Network>,
+        from: MemberId,
+        request: Request<Body>,
+    ) -> BoxFuture<'_, Answered> {
+        Box::pin(answer(network, self, from, request))
+    }
+}
+
+async fn answer(
+    network: &Arc<Network>,
+    server: Arc<HttpServer>,
+    from: MemberId,
+    mut request: Request<Body>,
+) -> Answered {
+    if !network.roster.is_full(from) {
+        return Box::pin(answer_worker(network, &server, from, request)).await;
+    }
+    if let Some(user) = request.headers_mut().remove(USER) {
+        let user = user_of(&user).ok_or_else(|| bad("the request's user is invalid"))?;
+        request.extensions_mut().insert(Trusted(user));
+        request.extensions_mut().insert(PassedOn);
+        let router = crate::http::router(server);
+        return Ok(router
+            .oneshot(request)
+            .await
+            .unwrap_or_else(|never| match never {}));
+    }
+    match (request.method().clone(), request.uri().path()) {
+        (Method::GET, "/status") => {
+            let status = server.replica.status().await;
+            if status.is_none() && !network.is_worker() {
+                return Err((StatusCode::SERVICE_UNAVAILABLE, "it is stopping".to_owned()));
+            }
+            let wall = Some(server.replica.now().wall);
+            Ok(json(&MemberReport {
+                status,
+                version: env!("CARGO_PKG_VERSION").into(),
+                wall,
+            }))
+        }
+        (Method::GET, "/usage") => Ok(json(&server.api.nodes.usage.all())),
+        (Method::GET, "/traffic") => Ok(json(&server.api.data_plane.traffic.report())),
+        (Method::POST, "/whereabouts") => whereabouts(network, request).await,
+        (Method::PUT, "/state") => {
+            let head = request
+                .headers()
+                .get("coracle-piece")
+                .and_then(|value| value.to_str().ok())
+                .unwrap_or_default();
+            let Piece { state, offset } = serde_json::from_str(head).map_err(bad)?;
+            sound(&state)?;
+            let piece = read_body(&server, request.into_body(), PIECE_BYTES).await?;
+            let network = Arc::clone(network);
+            blocking(move || network.incoming.add(from, &state, offset, &piece)).await
+        }
+        (Method::POST, "/state") => {
+            let body = read_body(&server, request.into_body(), BODY_BYTES_MAX).await?;
+            let Complete { state: id, message } = serde_json::from_slice(&body).map_err(bad)?;
+            sound(&id)?;
+            let message = STANDARD.decode(message).map_err(bad)?;
+            let message = RaftMessage::decode(&message).map_err(bad)?;
+            if message.snapshot_mark() != Some(id.mark) {
+                return Err(bad("the message describes another snapshot"));
+            }
+            let incoming = Arc::clone(network);
+            let mark = id.mark;
+            let state =
+                tokio::task::spawn_blocking(move || incoming.incoming.finish(from, &id)).await;
+            let state = state.map_err(failed)?.map_err(failed)?;
+            let snapshot = SentSnapshot {
+                from,
+                message,
+                mark,
+                state,
+            };
+            if !snapshot
+                .deliver(
+                    server
+                        .replica
+                        .brain
+                        .queue(coracle_engine::Priority::Ordinary),
+                )
+                .await
+            {
+                return Err((
+                    StatusCode::INTERNAL_SERVER_ERROR,
+                    "cannot store the snapshot".to_owned(),
+                ));
+            }
+            Ok(json(&()))
+        }
+        #[cfg(feature = "wasm")]
+        (Method::POST, "/call") => {
+            use coracle_node_driver::component::remote;
+            let body = read_body(&server, request.into_body(), remote::CALL_BYTES_MAX).await?;
+            Ok(Response::new(Body::from(
+                remote::answer(&server.reach(), &body).await,
+            )))
+        }
+        (Method::POST, "/dial") => dial(network, &server, from, request).await,
+        _ => Err((
+            StatusCode::NOT_FOUND,
+            "unknown request between members".to_owned(),
+        )),
+    }
+}
+
+/// The only routes that a worker's certificate opens.
+async fn answer_worker(
+    network: &Network,
+    server: &Arc<HttpServer>,
+    from: MemberId,
+    mut request: Request<Body>,
+) -> Answered {
+    match request.uri().path() {
+        "/dial" => dial(network, server, from, request).await,
+        _ if network.is_worker() => Err((StatusCode::FORBIDDEN, workers::refused().message)),
+        "/whereabouts" => whereabouts(network, request).await,
+        worker::API => {
+            let upgrade = upgrade_of(&mut request)?;
+            let socket = tokio::net::TcpStream::connect(&server.api.options.advertise)
+                .await
+                .map_err(failed)?;
+            socket.set_nodelay(true).map_err(failed)?;
+            Ok(switch(upgrade, Box::pin(socket.compat())))
+        }
+        _ => {
+            let replace_feed = || network.replace_feed(from);
+            let answer = workers::answer(
+                server,
+                (from, &network.roster.name(from)),
+                request,
+                replace_feed,
+            )
+            .await;
+            Ok(answer.map_or_else(|status| http_body_of::plain(status.into()), Response::new))
+        }
+    }
+}
+
+async fn whereabouts(network: &Network, request: Request<Body>) -> Answered {
+    let asked: std::collections::BTreeSet<MemberId> = question(request).await?;
+    // The address of an unreachable member would mislead the asking peer.
+    let reached = asked.into_iter().filter(|member| network.reaches(*member));
+    Ok(json(
+        &reached
+            .map(|member| (member, network.roster.addresses(member)))
+            .collect::<Vec<_>>(),
+    ))
+}
+
+async fn dial(
+    network: &Network,
+    server: &HttpServer,
+    member: MemberId,
+    mut request: Request<Body>,
+) -> Answered {
+    let upgrade = upgrade_of(&mut request)?;
+    let Dial {
+        node,
+        pod,
+        port,
+        protocol,
+        while_ending,
+        from,
+    } = question(request).await?;
+    let target = PodPort {
+        node,
+        pod: Uid::from(pod.as_str()),
+        port,
+        protocol,
+        while_ending,
+        from,
+    };
+    if !network.roster.is_full(member)
+        && !may_dial(&server.replica.local_view(), (&target.pod, port), from)
+    {
+        return Err((
+            StatusCode::FORBIDDEN,
+            "connection refused: the pod is gone, or the port is closed to workers".into(),
+        ));
+    }
+    let opened = dialer::dial_pod_here(&server.api.data_plane, &target).await;
+    Ok(switch(
+        upgrade,
+        opened.map_err(|error| (StatusCode::BAD_GATEWAY, error.0))?,
+    ))
+}
+
+/// A small body that a worker may send too. It takes nothing of the full members' budget for
+/// bodies.
+async fn question<T: serde::de::DeserializeOwned>(
+    request: Request<Body>,
+) -> Result<T, (StatusCode, String)> {
+    let body = timeout(
+        HEAD_WAIT,
+        axum::body::to_bytes(request.into_body(), QUESTION_BYTES_MAX),
+    )
+    .await;
+    serde_json::from_slice(&body.map_err(bad)?.map_err(bad)?).map_err(bad)
+}
+
+fn upgrade_of(request: &mut Request<Body>) -> Result<OnUpgrade, (StatusCode, String)> {
+    let is_passage = request
+        .headers()
+        .get(header::UPGRADE)
+        .is_some_and(|protocol| protocol == PASSAGE);
+    let upgrade = request.extensions_mut().remove().filter(|_| is_passage);
+    upgrade.ok_or_else(|| bad(format!("the request must upgrade to {PASSAGE}")))
+}
+
+/// Turns a request's connection into a [`tunnel`] to a stream.
+fn switch(upgrade: OnUpgrade, stream: ByteStream) -> Response<Body> {
+    tokio::spawn(async move {
+        if let Ok(upgraded) = upgrade.await
+            && let Err(error) = tunnel::carry(TokioIo::new(upgraded), stream).await
+        {
+            tracing::debug!(%error, "a connection of another member's client broke");
+        }
+    });
+    let mut response = Response::new(Body::empty());
+    *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
+    response
+        .headers_mut()
+        .insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
+    response
+        .headers_mut()
+        .insert(header::UPGRADE, HeaderValue::from_static(PASSAGE));
+    response
+}
+
+async fn read_body(
+    server: &HttpServer,
+    body: Body,
+    limit: usize,
+) -> Result<Bytes, (StatusCode, String)> {
+    let refused = |status: coracle_api::Status| bad(status.message);
+    let mut body =
+        RequestBody::admit(Some(&server.access.requests.members()), body).map_err(refused)?;
+    body.read(server, limit).await.map_err(refused)
+}
+
+fn sound(state: &StateId) -> Result<(), (StatusCode, String)> {
+    if state.is_sound() {
+        Ok(())
+    } else {
+        Err(bad("the snapshot's description is invalid"))
+    }
+}
+
+async fn blocking<T: Serialize + Send + 'static>(
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> Answered {
+    let done = tokio::task::spawn_blocking(work)
+        .await
+        .map_err(failed)?
+        .map_err(failed)?;
+    Ok(json(&done))
+}
+
+fn bad(why: impl std::fmt::Display) -> (StatusCode, String) {
+    (StatusCode::BAD_REQUEST, why.to_string())
+}
+
+fn failed(why: impl std::fmt::Display) -> (StatusCode, String) {
+    (StatusCode::INTERNAL_SERVER_ERROR, why.to_string())
+}
+
+fn json(value: &impl Serialize) -> Response<Body> {
+    let text = serde_json::to_string(value).unwrap_or_default();
+    http_body_of::plain(coracle_api::Response::json(200, text))
+}

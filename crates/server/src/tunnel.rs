@@ -1,0 +1,298 @@
+//! Byte streams between a client and a pod: logs, commands, port-forwards, and requests passed on.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::extract::WebSocketUpgrade;
+use axum::extract::ws::Message;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use coracle_api::resources::PODS;
+use coracle_api::{ObjectKey, Reason, Status, Uid};
+use coracle_apiserver::{LogOptions, SessionStreams, TunnelSpec};
+use coracle_network::dialer::is_fake;
+use coracle_network::tunnel::{
+    port_forward, proxy, session, {self},
+};
+use coracle_node_driver::logs::{Instance, LogQuery, LogStore};
+use coracle_peers::Network;
+use coracle_raft::MemberId;
+use coracle_runtime::{SessionKind, SessionSpec};
+use futures_util::{StreamExt as _, stream};
+use http::Response;
+use http::request::Parts;
+use serde_json::Value;
+
+use crate::http::fair::StreamPermit;
+use crate::http::{HttpServer, Outside};
+
+/// The WebSocket subprotocols of a log: bytes, or text for browsers. A client that names nothing
+/// gets bytes.
+const LOG_PROTOCOLS: [&str; 2] = ["binary.k8s.io", BASE64_LOG];
+const BASE64_LOG: &str = "base64.binary.k8s.io";
+
+/// Connects a client to its tunnel. The body belongs to a proxied request.
+pub(crate) async fn respond(
+    server: &Arc<HttpServer>,
+    tunnel: TunnelSpec,
+    websocket: Option<WebSocketUpgrade>,
+    (parts, permit): (&Parts, Option<Arc<StreamPermit>>),
+    body: Body,
+) -> Result<Response<Body>, Status> {
+    let plane = || Arc::clone(&server.api.data_plane);
+    let permit = permit.map(|permit| permit as _);
+    match tunnel {
+        TunnelSpec::Log {
+            pod: (namespace, name, uid),
+            container,
+            options,
+            node,
+        } => {
+            let log = log(server, &node, &namespace, &name, &uid, &container, options)?;
+            match websocket {
+                Some(websocket) => in_messages(
+                    websocket,
+                    log,
+                    server.access.requests.limits().stall,
+                    permit,
+                ),
+                None => Ok(text(log)),
+            }
+        }
+        TunnelSpec::NodeMetrics { node, path } => node_metrics(server, &node, &path, parts),
+        TunnelSpec::PortForward {
+            node,
+            pod: (_, name, uid),
+            ports,
+        } => {
+            let target = port_forward::Target {
+                plane: plane(),
+                node,
+                name,
+                uid,
+                permit,
+            };
+            port_forward::respond(target, ports, websocket, parts)
+        }
+        TunnelSpec::Session {
+            node,
+            pod: (_, _, pod),
+            container,
+            command,
+            streams,
+        } => {
+            let SessionStreams {
+                stdin,
+                stdout,
+                stderr,
+                tty,
+            } = streams;
+            let kind = command.map_or(SessionKind::Attach, SessionKind::Exec);
+            let session = SessionSpec {
+                pod,
+                container,
+                kind,
+                stdin,
+                stdout,
+                stderr,
+                tty,
+            };
+            session::respond(
+                session::Target {
+                    plane: plane(),
+                    node,
+                    session,
+                    permit,
+                },
+                websocket,
+                parts,
+            )
+            .await
+        }
+        TunnelSpec::Proxy {
+            namespace,
+            resource,
+            name,
+            port,
+            https,
+            ..
+        } => {
+            let client = parts
+                .extensions
+                .get::<Outside>()
+                .map(|outside| outside.from);
+            let target = proxy::Target {
+                namespace,
+                resource,
+                name,
+                port,
+                https,
+                client,
+                permit,
+            };
+            proxy::respond(&server.api.data_plane, target, parts, body).await
+        }
+        TunnelSpec::Aggregated {
+            backend,
+            user,
+            body,
+        } => {
+            let client = parts
+                .extensions
+                .get::<Outside>()
+                .map(|outside| outside.from);
+            let extensions = &server.api.extensions;
+            let plane = &server.api.data_plane;
+            let server = extensions.server(backend)?;
+            Box::pin(extensions.client.pass_on(
+                plane,
+                &server,
+                (&user, client),
+                (parts, body),
+                permit,
+            ))
+            .await
+        }
+        _ => Err(Status::failure(
+            501,
+            Some(Reason::ServiceUnavailable),
+            "this stream is not served yet",
+        )),
+    }
+}
+
+/// A page of the metrics of a node of this process.
+pub(crate) fn node_metrics(
+    server: &HttpServer,
+    node: &str,
+    path: &str,
+    parts: &Parts,
+) -> Result<Response<Body>, Status> {
+    let view = server.replica.view();
+    if server.api.data_plane.pods.runtime(node).is_none() && !is_fake(&view, node) {
+        let message = format!("no running member has the metrics of node {node:?}");
+        return Err(Status::failure(
+            503,
+            Some(Reason::ServiceUnavailable),
+            message,
+        ));
+    }
+    let page = server
+        .api
+        .nodes
+        .usage
+        .page(&view, node, path, server.replica.now())?;
+    Ok(crate::http::body::respond(page, parts))
+}
+
+/// The remote member that must serve a tunnel, if any. A proxied request needs none, because the
+/// Dialer reaches a pod from every member.
+pub(crate) fn elsewhere(
+    server: &HttpServer,
+    tunnel: &TunnelSpec,
+) -> Option<(Arc<Network>, MemberId)> {
+    match tunnel {
+        TunnelSpec::NodeMetrics { node, .. }
+        | TunnelSpec::Log { node, .. }
+        | TunnelSpec::PortForward { node, .. }
+        | TunnelSpec::Session { node, .. } => server.api.peers.elsewhere(node),
+        _ => None,
+    }
+}
+
+/// The log of a container as text, chunk by chunk.
+fn log(
+    server: &Arc<HttpServer>,
+    node: &str,
+    namespace: &str,
+    name: &str,
+    uid: &Uid,
+    container: &str,
+    options: LogOptions,
+) -> Result<Body, Status> {
+    let LogOptions {
+        previous, follow, ..
+    } = options;
+    let mut query = LogQuery::new(uid, container, options).map_err(Status::bad_request)?;
+    if query.instance == Instance::Previous && is_waiting(server, namespace, name, container) {
+        // Between two runs the newest instance is the one before the next.
+        query.instance = Instance::Ended(1);
+    }
+    let Some(reader) = LogStore::read(&server.logs, query.clone(), server.replica.now()) else {
+        if server.api.data_plane.pods.runtime(node).is_none()
+            && !is_fake(&server.replica.view(), node)
+        {
+            let message = format!("no running member has the logs of node {node:?}");
+            return Err(Status::failure(
+                503,
+                Some(Reason::ServiceUnavailable),
+                message,
+            ));
+        }
+        if previous || query.instance != Instance::Current {
+            let message =
+                format!("previous terminated container {container:?} in pod {name:?} not found");
+            return Err(Status::bad_request(message));
+        }
+        return Ok(Body::empty()); // it has not written anything yet
+    };
+    let shutdown = server.replica.shutdown.clone();
+    let pieces = stream::unfold(
+        (reader, shutdown),
+        move |(mut reader, shutdown)| async move {
+            let piece = tokio::select! {
+                piece = reader.next() => piece?,
+                // Any other log ends by itself, and its client would take an early end for the
+                // whole log.
+                () = shutdown.cancelled(), if follow => return None,
+            };
+            Some((Ok::<_, std::convert::Infallible>(piece), (reader, shutdown)))
+        },
+    );
+    Ok(Body::from_stream(pieces))
+}
+
+/// A log over a WebSocket. The first message is empty: there is a log.
+fn in_messages(
+    websocket: WebSocketUpgrade,
+    log: Body,
+    stall: Duration,
+    permit: tunnel::StreamPermit,
+) -> Result<Response<Body>, Status> {
+    let (websocket, protocol) = tunnel::agree(websocket, &LOG_PROTOCOLS)?;
+    let message = move |piece: Bytes| match protocol {
+        BASE64_LOG => Message::Text(STANDARD.encode(piece).into()),
+        _ => Message::Binary(piece),
+    };
+    let pieces = log
+        .into_data_stream()
+        .filter_map(|piece| std::future::ready(piece.ok()));
+    let messages = stream::iter([Bytes::new()]).chain(pieces).map(message);
+    Ok(tunnel::tell(websocket, messages, stall, permit))
+}
+
+fn text(body: Body) -> Response<Body> {
+    let mut response = Response::new(body);
+    let content_type = http::HeaderValue::from_static("text/plain");
+    response
+        .headers_mut()
+        .insert(http::header::CONTENT_TYPE, content_type);
+    response
+}
+
+/// Whether a container waits to be started again.
+fn is_waiting(server: &HttpServer, namespace: &str, name: &str, container: &str) -> bool {
+    let view = server.replica.view();
+    let Some(pod) = view.object(&ObjectKey::new(PODS, namespace, name)) else {
+        return false;
+    };
+    let status = &pod.value(None)["status"];
+    ["initContainerStatuses", "containerStatuses"]
+        .into_iter()
+        .flat_map(|list| status[list].as_array().into_iter().flatten())
+        .any(|status| {
+            status["name"] == container && matches!(status["state"]["waiting"], Value::Object(_))
+        })
+}

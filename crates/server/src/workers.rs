@@ -1,0 +1,287 @@
+//! A full member's answers to a worker. The worker is untrusted, so each answer begins with a check
+//! against the current state.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::Body;
+use bytes::Bytes;
+use coracle_api::{Reason, Status, UserInfo};
+use coracle_base::wire;
+use coracle_engine::worker::{
+    ApiCall, Call, Feed, Item, Permitted, Position, VERSION, {self},
+};
+use coracle_engine::{Input, MemberRecord, Wants};
+use coracle_peers::transfer::{IMAGE_CONTENTS, IMAGE_OFFER, VOLUME_FILES};
+use coracle_peers::worker::{CALL, CALL_BYTES_MAX, FEED, Reply};
+use coracle_raft::MemberId;
+use coracle_runtime::{KeyValueError, canonical_image_name};
+use futures_util::{StreamExt as _, stream};
+use http::{Method, Request, header};
+use http_body_util::BodyExt as _;
+use serde::de::DeserializeOwned;
+use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio_util::sync::CancellationToken;
+
+use crate::http::request_body::RequestBody;
+use crate::http::{HttpServer, Trusted};
+
+/// The largest list of a worker's interfaces.
+const INTERFACES_BYTES_MAX: usize = 16 << 10;
+/// How often a stream passes the read barrier. So a member that has lost its leader ends the
+/// stream.
+const CONFIRM_EVERY: Duration = Duration::from_secs(2);
+/// A stream rests this many times as long as its last selection took, within these bounds.
+const REST_FACTOR: u32 = 10;
+const REST: (Duration, Duration) = (Duration::from_millis(5), Duration::from_secs(1));
+
+/// Answers a worker's request. `replace_feed` ends the worker's earlier stream, and returns the end
+/// of the new one.
+pub(super) async fn answer(
+    server: &Arc<HttpServer>,
+    (id, node): (MemberId, &str),
+    request: Request<Body>,
+    replace_feed: impl FnOnce() -> CancellationToken,
+) -> Result<Body, Status> {
+    let flow = server.access.requests.flow(&UserInfo::node(node));
+    let (parts, body) = request.into_parts();
+    let mut body = RequestBody::admit(Some(&flow), body)?;
+    let asked = body
+        .read(
+            server,
+            if parts.uri.path() == CALL {
+                CALL_BYTES_MAX
+            } else {
+                INTERFACES_BYTES_MAX
+            },
+        )
+        .await?;
+    let turn = flow.turn().await?;
+    server.replica.read().await?;
+    let view = server.replica.view();
+    let record = MemberRecord::find(&view, id)
+        .filter(|record| record.wants == Wants::Worker)
+        .ok_or_else(refused)?;
+    let pairs = crate::http::query(parts.uri.query().unwrap_or_default());
+    let [holder, name, checksum] = ["node", "name", "checksum"].map(|wanted| {
+        pairs
+            .iter()
+            .find(|(key, _)| key == wanted)
+            .map_or("", |(_, value)| value.as_str())
+    });
+    let image = canonical_image_name(name)
+        .ok()
+        .filter(|image| worker::needs_image(&view, node, image));
+    let is_moving = worker::receives_volume(&view, node, name);
+    drop(view);
+    let transfer = match (&parts.method, parts.uri.path(), image) {
+        (&Method::POST, FEED, _) => {
+            return Ok(feed(
+                Arc::clone(server),
+                id,
+                Feed::new(record.name, decode(&asked)?),
+                replace_feed(),
+            ));
+        }
+        (&Method::POST, CALL, _) => {
+            let asked = decode(&asked)?;
+            // A write of keys may wait for its account's rate, so it holds no request slot.
+            let _turn = Some(turn).filter(|_| !matches!(asked, Call::KeyValue(..)));
+            let answer = call(server, record, asked)
+                .await
+                .map(Bytes::from)
+                .map_err(|status| status.to_json().into());
+            let reply: Reply = (server.replica.view().revision(), answer);
+            return Ok(wire::encode(&reply).into());
+        }
+        (&Method::POST, IMAGE_OFFER, Some(image)) => server
+            .api
+            .copies()
+            .offer(&image)
+            .await
+            .map(|()| Body::empty()),
+        (&Method::GET, IMAGE_CONTENTS, Some(image)) => server
+            .api
+            .copies()
+            .contents(holder, &image, checksum)
+            .await
+            .map(Body::from_stream),
+        (&Method::GET, VOLUME_FILES, _) if is_moving => server
+            .api
+            .volumes()
+            .files(holder, name)
+            .await
+            .map(Body::from_stream),
+        _ => return Err(refused()),
+    };
+    transfer.map_err(Status::bad_request)
+}
+
+/// The answer to everything that a worker does not need.
+pub(super) fn refused() -> Status {
+    Status::failure(
+        403,
+        Some(Reason::Forbidden),
+        "a worker may not ask for this",
+    )
+}
+
+fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Status> {
+    let decoded = wire::strip_version(VERSION, bytes).and_then(wire::decode);
+    decoded.map_err(|damage| {
+        Status::bad_request(format!("the worker's message cannot be read: {damage}"))
+    })
+}
+
+async fn call(
+    server: &Arc<HttpServer>,
+    record: MemberRecord,
+    call: Call,
+) -> Result<Vec<u8>, Status> {
+    let replica = &server.replica;
+    let node = &record.name;
+    match call {
+        Call::Read => {}
+        Call::Heartbeat => replica.brain.try_send(Input::Heartbeat(record.name)),
+        Call::Addresses(addresses) => {
+            coracle_peers::presence::check_addresses(&addresses)?;
+            let transaction = MemberRecord {
+                addresses,
+                ..record
+            }
+            .update(&replica.view())
+            .ok_or_else(refused)?;
+            replica
+                .propose(transaction)
+                .await?
+                .map_err(Status::internal)?;
+        }
+        Call::Request(asked) => {
+            return request(server, node, &asked)
+                .await
+                .map(|answer| wire::encode(&answer));
+        }
+        Call::KeyValue(pod, bucket, call) => {
+            let answer = if worker::is_own_pod(&replica.view(), node, &pod) {
+                server
+                    .keys_of_workers
+                    .answer_from_store((&pod, &bucket), &call)
+                    .await
+            } else {
+                Err(KeyValueError::AccessDenied)
+            };
+            return Ok(wire::encode(&answer));
+        }
+        Call::ImageCopy(name, copy) => {
+            let transaction = worker::record_copy(&replica.view(), node, &name, copy)?;
+            return Ok(wire::encode(
+                &replica.propose_to_a_leader(transaction).await?.is_ok(),
+            ));
+        }
+    }
+    Ok(Vec::new())
+}
+
+/// Takes a permitted write through the router, so that the audit log and the metrics have it.
+async fn request(
+    server: &Arc<HttpServer>,
+    node: &str,
+    asked: &ApiCall,
+) -> Result<(u16, Bytes), Status> {
+    let Permitted {
+        request,
+        shows_answer,
+    } = worker::check_request(&server.api.options, &server.replica.view(), node, asked)
+        .inspect_err(|status| {
+            tracing::debug!(why = status.message, "a worker's request is refused");
+        })?;
+    let query = request
+        .param("fieldManager")
+        .map(|name| format!("?fieldManager={name}"))
+        .unwrap_or_default();
+    let body = if let coracle_api::Body::Value(value) = &request.body {
+        value.to_string()
+    } else {
+        String::new()
+    };
+    let request = Request::builder()
+        .method(request.method.as_verb().to_uppercase().as_str())
+        .uri(request.path + &query)
+        .header(
+            header::CONTENT_TYPE,
+            request.content_type.unwrap_or_default(),
+        )
+        .extension(Trusted(request.user))
+        .body(Body::from(body));
+    let response = Box::pin(crate::http::respond(
+        Arc::clone(server),
+        request.map_err(Status::internal)?,
+    ))
+    .await;
+    let code = response.status();
+    let body = response
+        .into_body()
+        .collect()
+        .await
+        .map_err(Status::internal)?
+        .to_bytes();
+    Ok((
+        code.as_u16(),
+        if shows_answer || !code.is_success() {
+            body
+        } else {
+            Bytes::new()
+        },
+    ))
+}
+
+/// The stream of a worker's objects. It begins behind a read barrier, so a worker's view never goes
+/// back.
+fn feed(server: Arc<HttpServer>, id: MemberId, feed: Feed, replaced: CancellationToken) -> Body {
+    let mut views = server.replica.views.clone();
+    views.mark_changed();
+    let start = (server, feed, views, Instant::now(), Instant::now());
+    let batches = stream::unfold(
+        start,
+        move |(server, mut feed, mut views, mut confirmed, rested)| async move {
+            sleep_until(rested).await;
+            timeout_at(confirmed + CONFIRM_EVERY, views.changed())
+                .await
+                .unwrap_or(Ok(()))
+                .ok()?;
+            if confirmed.elapsed() >= CONFIRM_EVERY {
+                server.replica.read().await.ok()?;
+                confirmed = Instant::now();
+            }
+            let view = views.borrow_and_update().clone();
+            let options = Arc::clone(&server.api.options);
+            // After a removal, the name may be another machine's.
+            MemberRecord::find(&view, id).filter(|record| record.wants == Wants::Worker)?;
+            let (leader, voters) = server.replica.leader_and_voters();
+            let key_generation = server.api.keyring.trust().key_generation;
+            let end = Item::End(Position {
+                revision: view.revision(),
+                key_generation,
+                leader,
+                voters,
+            });
+            let began = Instant::now();
+            let (items, feed) =
+                tokio::task::spawn_blocking(move || (feed.poll(&options, &view), feed))
+                    .await
+                    .ok()?;
+            let rested = Instant::now() + (began.elapsed() * REST_FACTOR).clamp(REST.0, REST.1);
+            Some((
+                stream::iter(items.into_iter().chain([end])),
+                (server, feed, views, confirmed, rested),
+            ))
+        },
+    );
+    let frames = batches.flatten().then(|item| async move {
+        let mut bytes = Vec::new();
+        coracle_peers::frame::write(&mut bytes, &wire::encode(&item))
+            .await
+            .map(|()| bytes)
+    });
+    Body::from_stream(frames.take_until(replaced.cancelled_owned()))
+}

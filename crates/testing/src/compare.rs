@@ -1,0 +1,405 @@
+//! The states of runs, and their differences in words.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use coracle_api::resources::{
+    CONTROLLER_REVISIONS, ENDPOINT_SLICES, ENDPOINTS, EVENTS, IP_ADDRESSES, JOBS, LEASES,
+    PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS, REPLICA_SETS,
+};
+use coracle_api::{GroupResource, Object, ObjectKey, Revision};
+use coracle_store::{Change, View};
+
+use super::fields::{Flat, Placeholders, describe, pattern};
+
+/// The characters of a value that a difference shows.
+const VALUE_SHOWN: usize = 60;
+
+/// Follows the changes of a cluster, apart from Events and Leases.
+pub(super) struct Changes(Revision);
+
+impl Changes {
+    pub(super) fn after(view: &View) -> Self {
+        Self(view.revision())
+    }
+
+    /// The changes since the last call.
+    pub(super) fn next(&mut self, view: &View) -> Vec<Change> {
+        let after = self.0;
+        if view.revision() <= after {
+            return Vec::new();
+        }
+        self.0 = view.revision();
+        let resources = view
+            .changed_after(after)
+            .filter(|resource| ![EVENTS, LEASES].contains(resource));
+        resources
+            .flat_map(|resource| view.changes_after(resource, after).unwrap_or_default())
+            .collect()
+    }
+}
+
+/// The cluster after a step of a run.
+#[derive(Clone)]
+#[expect(
+    missing_debug_implementations,
+    reason = "it holds every object of a cluster"
+)]
+pub struct State {
+    pub view: View,
+    /// The objects that have changed since the run began. All others are the same in every run.
+    pub(super) touched: BTreeSet<ObjectKey>,
+    /// The deleted objects that had no owner.
+    pub(super) deleted: BTreeSet<ObjectKey>,
+    /// How often the deletion of each claim has begun.
+    claims_deleted: BTreeMap<ObjectKey, usize>,
+}
+
+impl State {
+    pub(super) fn new(view: View) -> Self {
+        Self {
+            view,
+            touched: BTreeSet::new(),
+            deleted: BTreeSet::new(),
+            claims_deleted: BTreeMap::new(),
+        }
+    }
+
+    /// Moves to a later view.
+    pub(super) fn follow(&mut self, view: View) {
+        for Change { old, new, .. } in Changes::after(&self.view).next(&view) {
+            self.touched.extend(
+                new.as_ref()
+                    .or(old.as_ref())
+                    .map(|object| object.key().clone()),
+            );
+            let Some(old) = old else { continue };
+            let owners = &old.metadata().owner_references;
+            if new.is_none() && owners.is_empty() {
+                self.deleted.insert(old.key().clone());
+            }
+            // The claim of an ephemeral volume goes with its pod.
+            let is_claim = old.key().resource == PERSISTENT_VOLUME_CLAIMS
+                && owners.iter().all(|owner| owner.kind != "Pod");
+            if is_claim && !old.is_terminating() && new.is_none_or(|new| new.is_terminating()) {
+                *self.claims_deleted.entry(general_key(&old)).or_default() += 1;
+            }
+        }
+        if view.revision() > self.view.revision() {
+            self.view = view;
+        }
+    }
+
+    /// The changed objects that exist.
+    pub(super) fn objects(&self) -> impl Iterator<Item = &Object> {
+        self.touched
+            .iter()
+            .filter_map(|key| self.view.object(key))
+            .map(|object| &**object)
+    }
+}
+
+/// Something wrong with a run.
+#[derive(Clone, Debug)]
+pub struct Problem {
+    pub words: String,
+    /// The resource whose writes may explain it.
+    pub(super) resource: Option<GroupResource>,
+}
+
+impl From<String> for Problem {
+    fn from(words: String) -> Self {
+        Self {
+            words,
+            resource: None,
+        }
+    }
+}
+
+impl Problem {
+    pub(super) fn of(view: &View, key: &ObjectKey, words: &str) -> Self {
+        Self {
+            words: format!("{} {words}", describe(view, key)),
+            resource: Some(key.resource.clone()),
+        }
+    }
+}
+
+/// An argument of `Search::ignore`.
+#[derive(Clone, Debug)]
+pub struct Ignored {
+    pub kind: String,
+    /// `/NAME`, `:FIELD`, both or nothing. RBAC names contain colons, so only an object's name
+    /// tells where the field begins.
+    rest: String,
+}
+
+impl Ignored {
+    pub fn parse(text: &str) -> Self {
+        let (kind, rest) = text.split_at(text.find(['/', ':']).unwrap_or(text.len()));
+        Self {
+            kind: kind.into(),
+            rest: rest.into(),
+        }
+    }
+}
+
+/// What two states may differ in.
+#[derive(Clone, Debug, Default)]
+pub struct Comparison {
+    pub ignored: Vec<Ignored>,
+    /// The resources whose names the controller draws at random, each with the names that it does
+    /// not draw.
+    drawn: BTreeMap<GroupResource, BTreeSet<ObjectKey>>,
+    /// The fields that differ between two runs without faults, and whether one of those lacks the
+    /// field.
+    varying: BTreeMap<ObjectKey, BTreeMap<String, bool>>,
+}
+
+/// Objects by their keys with placeholders. Objects with generated names share a key.
+type Groups = BTreeMap<ObjectKey, Vec<Flat>>;
+
+/// Whether Kubernetes' own controllers derive an object from another. Its history decides how many
+/// there are, and the other's status sums them up.
+pub(super) fn is_derived(object: &Object) -> bool {
+    let key = object.key();
+    let is_builtin = |version: &str| ["v1", "apps/v1", "batch/v1"].contains(&version);
+    let has_builtin_owner = object
+        .metadata()
+        .owner_references
+        .iter()
+        .any(|owner| is_builtin(&owner.api_version));
+    (has_builtin_owner
+        && [
+            PODS,
+            REPLICA_SETS,
+            CONTROLLER_REVISIONS,
+            JOBS,
+            ENDPOINT_SLICES,
+        ]
+        .contains(&key.resource))
+        || [ENDPOINTS, IP_ADDRESSES].contains(&key.resource)
+        || (key.resource == PERSISTENT_VOLUMES && key.name.starts_with("pvc-"))
+}
+
+impl Comparison {
+    /// The ignored fields of an object. `None` among them stands for the whole object.
+    fn ignored_of(&self, view: &View, key: &ObjectKey) -> Vec<Option<&str>> {
+        let fields = self.ignored.iter().filter_map(|Ignored { kind, rest }| {
+            let rest = rest
+                .strip_prefix('/')
+                .map_or(Some(rest.as_str()), |named| named.strip_prefix(&*key.name))?;
+            let field = if rest.is_empty() {
+                None
+            } else {
+                Some(rest.strip_prefix(':')?)
+            };
+            (view.registry().by_name(kind)?.group_resource == key.resource).then_some(field)
+        });
+        fields.collect()
+    }
+
+    pub(super) fn ignores(&self, view: &View, key: &ObjectKey) -> bool {
+        self.ignored_of(view, key).contains(&None)
+    }
+
+    fn flatten(&self, view: &View, placeholders: &Placeholders, object: &Object) -> Flat {
+        let mut flat = placeholders.flatten(object);
+        for field in self.ignored_of(view, object.key()).into_iter().flatten() {
+            flat.retain(|path, _| {
+                !path
+                    .strip_prefix(field)
+                    .is_some_and(|rest| rest.is_empty() || rest.starts_with(['.', '[']))
+            });
+        }
+        flat
+    }
+
+    /// The fields in which two versions of an object differ.
+    pub(super) fn changed_fields(&self, view: &View, old: &Object, new: &Object) -> Vec<String> {
+        let [old, new] =
+            [old, new].map(|object| self.flatten(view, &Placeholders::default(), object));
+        differing(&old, &new).into_iter().cloned().collect()
+    }
+
+    /// Whether a change keeps a cluster from being quiet.
+    pub(super) fn is_activity(&self, view: &View, change: &Change) -> bool {
+        match (&change.old, &change.new) {
+            (Some(object), _) | (_, Some(object)) if self.ignores(view, object.key()) => false,
+            (Some(old), Some(new)) => !self.changed_fields(view, old, new).is_empty(),
+            _ => true,
+        }
+    }
+
+    /// The objects of both states that either run has changed.
+    fn groups(&self, states: [&State; 2]) -> [Groups; 2] {
+        states.map(|state| {
+            let placeholders = Placeholders::of(state.objects());
+            let mut groups = Groups::new();
+            let keys = states[0]
+                .touched
+                .union(&states[1].touched)
+                .filter(|key| !self.ignores(&state.view, key));
+            for object in keys
+                .filter_map(|key| state.view.object(key))
+                .filter(|object| !is_derived(object))
+            {
+                let [namespace, name] = [&object.key().namespace, &object.key().name]
+                    .map(|text| placeholders.replace(text));
+                let mut key = ObjectKey::new(object.key().resource.clone(), &namespace, &name);
+                let mut flat = self.flatten(&state.view, &placeholders, object);
+                if self
+                    .drawn
+                    .get(&key.resource)
+                    .is_some_and(|fixed| !fixed.contains(&key))
+                {
+                    key.name = "*".into();
+                    flat.remove("metadata.name");
+                }
+                for (path, is_optional) in self.varying.get(&key).into_iter().flatten() {
+                    if flat.remove(path).is_some() && !is_optional {
+                        flat.insert(path.clone(), "<a value that varies>".into());
+                    }
+                }
+                groups.entry(key).or_default().push(flat);
+            }
+            for group in groups.values_mut() {
+                group.sort();
+            }
+            groups
+        })
+    }
+
+    /// Learns what varies by chance, such as passwords, from the states of two runs without faults.
+    pub fn learn(&mut self, one: &[State], other: &[State]) {
+        let pairs = |comparison: &Self| -> Vec<[Groups; 2]> {
+            one.iter()
+                .zip(other)
+                .map(|(one, other)| comparison.groups([one, other]))
+                .collect()
+        };
+        let found = pairs(self);
+        let [mine, theirs] = [0, 1].map(|run| {
+            found
+                .iter()
+                .flat_map(|pair| pair[run].keys())
+                .collect::<BTreeSet<_>>()
+        });
+        for key in mine.symmetric_difference(&theirs) {
+            let fixed = mine
+                .intersection(&theirs)
+                .filter(|fixed| fixed.resource == key.resource);
+            self.drawn.insert(
+                key.resource.clone(),
+                fixed.map(|fixed| (*fixed).clone()).collect(),
+            );
+        }
+        for [one, other] in pairs(self) {
+            for (key, group) in one {
+                for (one, other) in group.iter().zip(other.get(&key).into_iter().flatten()) {
+                    for path in differing(one, other) {
+                        let is_optional = self
+                            .varying
+                            .entry(key.clone())
+                            .or_default()
+                            .entry(path.clone())
+                            .or_default();
+                        *is_optional |= !(one.contains_key(path) && other.contains_key(path));
+                    }
+                }
+            }
+        }
+    }
+
+    /// How the state of a run differs from that of the run without faults, the worst first.
+    pub(super) fn differences(&self, expected: &State, found: &State) -> Vec<Problem> {
+        let problem = |key: &ObjectKey, words: &str| Problem::of(&found.view, key, words);
+        let mut problems = Vec::new();
+        for (key, count) in &found.claims_deleted {
+            // A claim that should be gone by now has no data to lose.
+            let is_wanted = expected.objects().any(|object| general_key(object) == *key);
+            if is_wanted
+                && expected
+                    .claims_deleted
+                    .get(key)
+                    .is_none_or(|usual| usual < count)
+            {
+                problems.push(problem(
+                    key,
+                    "is deleted only with the fault, so its data is lost",
+                ));
+            }
+        }
+        let [usual, groups] = self.groups([expected, found]);
+        let mut fields = Vec::new();
+        for key in usual.keys().chain(groups.keys()).collect::<BTreeSet<_>>() {
+            let [usual, group] =
+                [&usual, &groups].map(|groups| groups.get(key).map_or(&[][..], Vec::as_slice));
+            if let (Some(finalizers), None) = (
+                group.iter().find_map(holding),
+                usual.iter().find_map(holding),
+            ) {
+                problems.push(problem(
+                    key,
+                    &format!("is never deleted, because it keeps the finalizers {finalizers}"),
+                ));
+                continue;
+            }
+            match (usual.len(), group.len()) {
+                (1, 0) => problems.push(problem(key, "is missing")),
+                (0, 1) => problems.push(problem(key, "is left behind")),
+                (usual, count) if usual != count => {
+                    problems.push(problem(
+                        key,
+                        &format!("matches {count} objects, but {usual} without the fault"),
+                    ));
+                }
+                _ => {
+                    for (usual, flat) in usual.iter().zip(group) {
+                        for path in differing(usual, flat) {
+                            let [usual, value] = [usual, flat].map(|flat| {
+                                flat.get(path).map_or("absent".into(), |text| shown(text))
+                            });
+                            fields.push(problem(
+                                key,
+                                &format!(
+                                    "differs: {path} is {value}, but {usual} without the fault"
+                                ),
+                            ));
+                        }
+                    }
+                }
+            }
+        }
+        problems.append(&mut fields);
+        problems
+    }
+}
+
+/// An object's key, with `*` for the generated part of its name.
+fn general_key(object: &Object) -> ObjectKey {
+    let key = object.key().clone();
+    ObjectKey {
+        name: pattern(object).map_or(key.name, Into::into),
+        ..key
+    }
+}
+
+/// The finalizers that hold up the deletion of an object.
+fn holding(flat: &Flat) -> Option<&String> {
+    flat.get("metadata.finalizers")
+        .filter(|_| flat.contains_key("metadata.deletionTimestamp"))
+}
+
+fn differing<'a>(one: &'a Flat, other: &'a Flat) -> BTreeSet<&'a String> {
+    one.keys()
+        .chain(other.keys())
+        .filter(|path| one.get(*path) != other.get(*path))
+        .collect()
+}
+
+fn shown(value: &str) -> String {
+    value.char_indices().nth(VALUE_SHOWN).map_or_else(
+        || value.to_owned(),
+        |(end, _)| format!("{}...", &value[..end]),
+    )
+}

@@ -1,0 +1,21 @@
+//! Tests of controllers: a client with faults of its own, and the parts of the search that tries one
+//! fault after another. `coracle::Search` is the public entry point, and orders the runs.
+//!
+//! Read the modules in this order:
+//!
+//! | module | holds |
+//! | --- | --- |
+//! | `client`, `quiet` | the client, the restarts of its controller, and the wait for quiet |
+//! | `run`, `objects` | one run of a scenario, and its checks |
+//! | `plans` | the faults that a run without faults suggests |
+//! | `compare`, `fields` | the differences of two states |
+//! | `report` | the text of a failure |
+
+pub mod client;
+pub mod compare;
+mod fields;
+pub mod objects;
+pub mod plans;
+mod quiet;
+pub mod report;
+pub mod run;

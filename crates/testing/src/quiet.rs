@@ -1,0 +1,155 @@
+//! Waits until a cluster and a client are quiet. On a timeout, the error names the activity.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use coracle_member::member_set::Connector;
+use coracle_server::fault::Subject;
+use coracle_server::fault::injector::{Injector, Record, Recorded};
+use coracle_store::Change;
+use tokio::time::Instant;
+
+use super::compare::{Changes, Comparison};
+use super::fields::describe;
+
+/// How often the wait looks. Looking at each change would compare many states that a later one
+/// replaces.
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// How much longer than three periods the wait lasts.
+const QUIET_WAIT: Duration = Duration::from_mins(10);
+/// A client that does not pause for this long is in a loop after so many equal requests, or so many
+/// of any kind.
+const PAUSE_MIN: Duration = Duration::from_millis(500);
+const REPEATS_MAX: usize = 500;
+const BURST_MAX: usize = 20_000;
+/// How many objects or fields a failure names.
+const NAMES_SHOWN: usize = 5;
+
+/// The requests of a client since its last pause.
+#[derive(Default)]
+struct Burst {
+    last: Option<Instant>,
+    total: usize,
+    counts: BTreeMap<Subject, usize>,
+}
+
+impl Burst {
+    /// Counts a record. Fails when the client is in a loop.
+    fn add(&mut self, record: &Record) -> Result<(), String> {
+        let Some(request) = record
+            .exchange()
+            .filter(|exchange| !exchange.subject.is_event())
+        else {
+            return Ok(());
+        };
+        if self.last.is_some_and(|last| record.at - last >= PAUSE_MIN) {
+            *self = Self::default();
+        }
+        self.last = Some(record.at);
+        self.total += 1;
+        let count = self.counts.entry(request.subject.clone()).or_default();
+        *count += 1;
+        match (*count, self.total) {
+            (REPEATS_MAX.., _) => Err(format!(
+                "it sends `{}` {REPEATS_MAX} times without a pause",
+                request.subject
+            )),
+            (_, BURST_MAX..) => Err(format!(
+                "it sends {BURST_MAX} requests without a pause, such as `{}`",
+                request.subject
+            )),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// See [`super::TestClient::until_quiet`].
+pub(super) async fn wait(
+    connector: &Connector,
+    injector: &Injector,
+    period: Duration,
+    comparison: &Comparison,
+) -> Result<(), String> {
+    let began = Instant::now();
+    let timeout = period.saturating_mul(3).saturating_add(QUIET_WAIT);
+    let mut changes = Changes::after(&connector.view());
+    let mut place = injector.end();
+    let mut burst = Burst::default();
+    let mut active = began;
+    let mut latest = Vec::new();
+    let mut ending = None;
+    loop {
+        tokio::time::sleep(
+            period
+                .saturating_sub(active.elapsed())
+                .min(LOOK_EVERY)
+                .max(Duration::from_millis(1)),
+        )
+        .await;
+        let (view, records);
+        view = connector.view();
+        (records, place) = injector.journal(place);
+        let new = changes.next(&view);
+        if new
+            .iter()
+            .any(|change| comparison.is_activity(&view, change))
+        {
+            active = Instant::now();
+            latest = new;
+            ending = None;
+        }
+        active = active.max(injector.disturbed().unwrap_or(began));
+        for record in &records {
+            if let Err(why) = burst.add(record) {
+                return Err(format!(
+                    "the controller never becomes quiet: {why}{}",
+                    changing(&view, &latest, comparison)
+                ));
+            }
+            match &record.what {
+                Recorded::Note(note) if !note.ends_with("starts again") => {
+                    ending = Some(note.clone());
+                }
+                _ => {}
+            }
+        }
+        if active.elapsed() >= period {
+            return Ok(());
+        }
+        if began.elapsed() >= timeout {
+            let last = ending.map_or_else(
+                || changing(&view, &latest, comparison),
+                |note| format!("; last, {note}"),
+            );
+            return Err(format!(
+                "the cluster never becomes quiet: it has no pause of {period:?} in {timeout:?}{last}"
+            ));
+        }
+    }
+}
+
+/// The objects and fields of the last changes.
+fn changing(view: &coracle_store::View, changes: &[Change], comparison: &Comparison) -> String {
+    let words = changes
+        .iter()
+        .filter(|change| comparison.is_activity(view, change))
+        .filter_map(|change| {
+            Some(match (&change.old, &change.new) {
+                (Some(old), Some(new)) => {
+                    let fields = comparison.changed_fields(view, old, new);
+                    format!(
+                        "{} changes in {}",
+                        describe(view, new.key()),
+                        fields[..fields.len().min(NAMES_SHOWN)].join(", ")
+                    )
+                }
+                (None, new) => format!("{} is created", describe(view, new.as_ref()?.key())),
+                (old, None) => format!("{} is deleted", describe(view, old.as_ref()?.key())),
+            })
+        });
+    words
+        .collect::<BTreeSet<_>>()
+        .iter()
+        .take(NAMES_SHOWN)
+        .fold(String::new(), |text, words| text + "; " + words)
+}

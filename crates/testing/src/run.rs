@@ -1,0 +1,334 @@
+//! One run of a scenario: a new cluster on a new runtime, a plan of faults, and the checks after
+//! each step.
+
+#![expect(
+    missing_debug_implementations,
+    reason = "a scenario holds closures, and `report` prints runs"
+)]
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::time::Duration;
+
+use coracle_api::ObjectKey;
+use coracle_api::resources::PERSISTENT_VOLUME_CLAIMS;
+use coracle_member::member_set::MemberSet;
+use coracle_replica::{Error, ErrorKind};
+use coracle_server::fault::Fault;
+use coracle_server::fault::injector::{Record, Recorded};
+use coracle_store::View;
+use futures_util::FutureExt as _;
+use futures_util::future::LocalBoxFuture;
+use tokio::time::Instant;
+
+use super::client::{Start, TestClient, panic_text};
+use super::compare::{Comparison, Problem, State, is_derived};
+use super::objects::Objects;
+use super::plans::exchanges;
+
+/// After this quiet time a run goes on to the next step, if its state is the expected one.
+const SHORT_QUIET: Duration = Duration::from_secs(10);
+
+pub type StepResult = Result<(), Box<dyn std::error::Error>>;
+type Action = Box<dyn Fn(Arc<MemberSet>) -> LocalBoxFuture<'static, StepResult> + Send + Sync>;
+/// Starts the cluster of a run under virtual time, with the given seed.
+type StartCluster =
+    Box<dyn Fn(u64) -> LocalBoxFuture<'static, Result<Arc<MemberSet>, Error>> + Send + Sync>;
+
+pub struct Step {
+    pub name: String,
+    pub action: Action,
+}
+
+pub struct Invariant {
+    pub name: String,
+    /// Whether it holds after every change, and not only after each step.
+    pub is_continuous: bool,
+    pub holds: Box<dyn Fn(&Objects<'_>) -> bool + Send + Sync>,
+}
+
+/// What all runs of a search share.
+pub struct Scenario {
+    pub start_cluster: StartCluster,
+    pub controller: Start,
+    /// The first step only starts the controller.
+    pub steps: Vec<Step>,
+    pub invariants: Vec<Invariant>,
+    pub quiet_period: Duration,
+    pub comparison: Comparison,
+}
+
+/// A finished run.
+pub struct Run {
+    pub(super) began: Instant,
+    pub journal: Vec<Record>,
+    /// The state after each step, in a run that expects none.
+    pub states: Vec<State>,
+    /// Whether the run has expected the states of another.
+    pub(super) is_compared: bool,
+    /// The faults of the plan that have happened.
+    pub happened: Vec<Fault>,
+    pub verdict: Verdict,
+    /// The step at which the run has ended.
+    pub step: usize,
+}
+
+pub enum Verdict {
+    Passed,
+    /// A step failed while a watch was held. It may have needed the controller's work, so the run
+    /// proves nothing.
+    Void,
+    Failed(Vec<Problem>),
+}
+
+impl From<String> for Verdict {
+    fn from(words: String) -> Self {
+        Self::Failed(vec![words.into()])
+    }
+}
+
+/// A run under way.
+struct Running<'a> {
+    scenario: &'a Scenario,
+    cluster: &'a Arc<MemberSet>,
+    controller: &'a TestClient,
+    state: RefCell<State>,
+}
+
+impl Scenario {
+    /// Runs all steps, and compares the state after each with `expected`. Without that the run
+    /// waits the whole quiet period each time.
+    ///
+    /// The runtime ends with the run, and with it every task of the controller.
+    pub fn run(&self, seed: u64, plan: &[Fault], expected: Option<&[State]>) -> Result<Run, Error> {
+        // kube-rs draws the jitter of its back-off from this thread's generator.
+        fastrand::seed(seed);
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .start_paused(true)
+            .build();
+        let runtime = runtime.map_err(|source| {
+            Error::new(ErrorKind::Runtime, "cannot make a runtime").because(source)
+        })?;
+        runtime.block_on(Box::pin(async {
+            let cluster = (self.start_cluster)(seed).await?;
+            let controller = TestClient::new(cluster.connector(), "controller").running(self.controller.clone());
+            controller.injector().inject(plan.to_vec()).map_err(|why| Error::new(ErrorKind::Invalid, why))?;
+            let began = Instant::now();
+            let state = State::new(cluster.connector().view()).into();
+            let running = Running { scenario: self, cluster: &cluster, controller: &controller, state };
+            let mut states = Vec::new();
+            let verdict = tokio::select! {
+                biased;
+                broken = running.follow() => broken.into(),
+                ended = running.steps(expected, &mut states) => ended.err().unwrap_or(Verdict::Passed),
+            };
+            let journal = controller.injector().journal(0).0;
+            let rules = controller.injector().rules();
+            drop(controller);
+            cluster.shutdown().await;
+            let happened = rules.into_iter().filter(|rule| rule.happened > 0).map(|rule| rule.fault).collect();
+            let step = journal
+                .iter()
+                .rev()
+                .find_map(|record| if let Recorded::Step(step) = record.what { Some(step) } else { None });
+            Ok(Run {
+                began,
+                journal,
+                states,
+                is_compared: expected.is_some(),
+                happened,
+                verdict,
+                step: step.unwrap_or_default(),
+            })
+        }))
+    }
+}
+
+impl Running<'_> {
+    /// Follows every change, and ends only when a continuous invariant breaks.
+    async fn follow(&self) -> String {
+        loop {
+            let mut views = self.cluster.server().replica.views.clone();
+            loop {
+                let view = views.borrow_and_update().clone();
+                if let Some(broken) = self.broken(&view, true).next() {
+                    return broken;
+                }
+                self.state.borrow_mut().follow(view);
+                if views.changed().await.is_err() {
+                    break;
+                }
+            }
+            // A step has stopped the member, and perhaps all others.
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    }
+
+    fn broken(&self, view: &View, is_continuous: bool) -> impl Iterator<Item = String> {
+        let invariants = self
+            .scenario
+            .invariants
+            .iter()
+            .filter(move |one| one.is_continuous == is_continuous);
+        // A member that starts again shows an empty view, which was never the cluster's state.
+        invariants
+            .filter(move |_| view.revision().0 > 0)
+            .filter_map(move |Invariant { name, holds, .. }| {
+                match catch_unwind(AssertUnwindSafe(|| holds(&Objects(view)))) {
+                    Ok(true) => None,
+                    Ok(false) => Some(format!("the invariant {name:?} does not hold")),
+                    Err(panic) => Some(format!(
+                        "the invariant {name:?} panics: {}",
+                        panic_text(&*panic)
+                    )),
+                }
+            })
+    }
+
+    async fn quiet(&self, period: Duration) -> Result<State, String> {
+        self.controller
+            .until_quiet_by(period, &self.scenario.comparison)
+            .await?;
+        let mut state = self.state.borrow_mut();
+        state.follow(self.cluster.connector().view());
+        Ok(state.clone())
+    }
+
+    async fn steps(
+        &self,
+        expected: Option<&[State]>,
+        states: &mut Vec<State>,
+    ) -> Result<(), Verdict> {
+        let Scenario {
+            steps,
+            quiet_period,
+            ..
+        } = self.scenario;
+        let injector = self.controller.injector();
+        let mut checked = injector.disturbed();
+        for (index, step) in steps.iter().enumerate() {
+            injector.record(Recorded::Step(index));
+            match AssertUnwindSafe((step.action)(Arc::clone(self.cluster)))
+                .catch_unwind()
+                .await
+            {
+                Ok(Ok(())) => {}
+                _ if injector.is_holding() => return Err(Verdict::Void),
+                Ok(Err(error)) => return Err(format!("the step fails: {error}").into()),
+                Err(panic) => {
+                    return Err(format!("the step panics: {}", panic_text(&*panic)).into());
+                }
+            }
+            let is_last = index + 1 == steps.len();
+            let expected = expected.map(|states| &states[index]);
+            if expected.is_some() {
+                let short = SHORT_QUIET.min(*quiet_period);
+                let mut state = self.quiet(short).await?;
+                // A user waits for a deletion before the next step, which may create the object
+                // again.
+                if injector
+                    .end_step(is_last || state.objects().any(coracle_api::Object::is_terminating))
+                {
+                    state = self.quiet(short).await?;
+                }
+                if injector.is_holding() && !is_last {
+                    continue;
+                }
+                // The retry after a fault may come late, and only then do its damage.
+                if injector.disturbed() == checked && self.problems(&state, expected).is_empty() {
+                    continue;
+                }
+            }
+            let state = self.quiet(*quiet_period).await?;
+            checked = injector.disturbed();
+            let mut problems = self.problems(&state, expected);
+            if expected.is_none() {
+                problems.extend(is_last.then(|| self.remains(&state)).into_iter().flatten());
+                states.push(state);
+            }
+            if !problems.is_empty() {
+                return Err(Verdict::Failed(problems));
+            }
+        }
+        Ok(())
+    }
+
+    fn problems(&self, state: &State, expected: Option<&State>) -> Vec<Problem> {
+        let differences =
+            expected.map(|expected| self.scenario.comparison.differences(expected, state));
+        self.broken(&state.view, false)
+            .map(Problem::from)
+            .chain(differences.into_iter().flatten())
+            .collect()
+    }
+
+    /// The objects that should be gone at the end of a run, judged without a second run.
+    fn remains(&self, state: &State) -> Vec<Problem> {
+        let journal = self.controller.injector().journal(0).0;
+        let mut watched = BTreeSet::new();
+        let mut created = BTreeSet::new();
+        for (step, exchange) in exchanges(&journal) {
+            let subject = &exchange.subject;
+            if subject.verb == "watch" {
+                watched.insert(subject.resource.clone());
+            } else if exchange.outcome.code == Some(201) && step > 0 {
+                let name = exchange.outcome.created.as_ref().unwrap_or(&subject.name);
+                created.insert([&subject.resource, &subject.namespace, name].map(String::clone));
+            }
+        }
+        let is_created = |key: &ObjectKey| {
+            created.contains(
+                &[&key.resource.to_string(), &*key.namespace, &key.name].map(str::to_owned),
+            )
+        };
+        // The controller's input: objects without an owner that it watches and has not made.
+        let is_input =
+            |key: &ObjectKey| watched.contains(&key.resource.to_string()) && !is_created(key);
+        let emptied: BTreeSet<_> = state
+            .deleted
+            .iter()
+            .filter(|key| is_input(key))
+            .map(|key| &key.resource)
+            .collect();
+        let has_input = emptied.is_empty()
+            || state.objects().any(|object| {
+                emptied.contains(&object.key().resource) && !is_created(object.key())
+            });
+        // A reference alone proves nothing: the garbage collector ignores one that it cannot
+        // resolve.
+        let exists = |uid| {
+            state
+                .objects()
+                .any(|object| object.metadata().uid.as_ref() == Some(&uid))
+        };
+        let may_stay = |object: &coracle_api::Object| {
+            object
+                .metadata()
+                .owner_references
+                .iter()
+                .any(|owner| exists(owner.uid.clone()))
+                || is_derived(object)
+                || object.key().resource == PERSISTENT_VOLUME_CLAIMS
+        };
+        let mut problems = Vec::new();
+        for object in state
+            .objects()
+            .filter(|object| !self.scenario.comparison.ignores(&state.view, object.key()))
+        {
+            let key = object.key();
+            let finalizers = &object.metadata().finalizers;
+            let words = if object.is_terminating() && !finalizers.is_empty() {
+                format!("is never deleted, because it keeps the finalizers {finalizers:?}")
+            } else if !has_input && is_created(key) && !may_stay(object) {
+                "is left behind: the controller has created it, and the objects that it reconciles are gone".into()
+            } else {
+                continue;
+            };
+            problems.push(Problem::of(&state.view, key, &words));
+        }
+        problems
+    }
+}

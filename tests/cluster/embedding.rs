@@ -1,0 +1,351 @@
+//! A cluster as a part of a program: starts, restarts, mistakes.
+
+use std::time::{Duration, Instant};
+
+use coracle::api::{Method, Request, UserInfo};
+use coracle::{Cluster, ClusterBuilder, ErrorKind};
+use serde_json::{Value, json};
+
+const SHORT: Duration = Duration::from_millis(50);
+
+fn without_nodes() -> ClusterBuilder {
+    Cluster::builder().nodes(0)
+}
+
+async fn read(cluster: &Cluster, path: &str) -> Value {
+    cluster
+        .request(Request::new(Method::Get, path, UserInfo::default()))
+        .await
+        .value()
+}
+
+fn config_map(name: &str, value: &str) -> String {
+    json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}, "data": {"value": value}}).to_string()
+}
+
+#[tokio::test]
+async fn a_restart_keeps_every_object_as_it_was() {
+    let directory = tempfile::tempdir().unwrap();
+    let cluster = without_nodes()
+        .data_dir(directory.path())
+        .start()
+        .await
+        .unwrap();
+    for number in 0..100 {
+        cluster
+            .apply(&config_map(&format!("map-{number}"), "first"))
+            .await
+            .unwrap();
+    }
+    cluster.apply(&config_map("map-7", "second")).await.unwrap();
+    let before = read(&cluster, "/api/v1/namespaces/default/configmaps").await;
+    let token = cluster.token();
+    let authority = cluster.ca_certificate();
+    cluster.shutdown().await;
+
+    let cluster = without_nodes()
+        .data_dir(directory.path())
+        .start()
+        .await
+        .unwrap();
+    let after = read(&cluster, "/api/v1/namespaces/default/configmaps").await;
+    assert_eq!(
+        before["items"].as_array().unwrap().len(),
+        101,
+        "the hundred, and kube-root-ca.crt"
+    );
+    assert_eq!(before["items"], after["items"]);
+    assert_eq!(
+        (cluster.token(), cluster.ca_certificate()),
+        (token, authority)
+    );
+    cluster.apply(&config_map("map-7", "third")).await.unwrap();
+    cluster.shutdown().await;
+}
+
+#[tokio::test]
+async fn a_data_directory_belongs_to_one_cluster_at_a_time() {
+    let directory = tempfile::tempdir().unwrap();
+    let first = without_nodes()
+        .data_dir(directory.path())
+        .start()
+        .await
+        .unwrap();
+    let error = without_nodes()
+        .data_dir(directory.path())
+        .start()
+        .await
+        .unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::DataDirectory);
+    assert_eq!(
+        error.to_string(),
+        format!(
+            "{} is in use by another process",
+            directory.path().display()
+        )
+    );
+    first.shutdown().await;
+    without_nodes()
+        .data_dir(directory.path())
+        .start()
+        .await
+        .unwrap()
+        .shutdown()
+        .await;
+}
+
+#[tokio::test]
+async fn a_failed_start_gives_the_data_directory_back() {
+    let directory = tempfile::tempdir().unwrap();
+    let taken = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+    let builder = without_nodes()
+        .data_dir(directory.path())
+        .fake_nodes(1)
+        .dns_address(taken.local_addr().unwrap());
+    assert_eq!(builder.start().await.unwrap_err().kind(), ErrorKind::Listen);
+    // The test does not yield, so no leftover task can release the lock in between.
+    coracle::delete_data(directory.path()).unwrap();
+}
+
+#[tokio::test]
+async fn a_member_that_cannot_start_stops_those_before_it() {
+    let directory = tempfile::tempdir().unwrap();
+    let builder = || without_nodes().members(3).data_dir(directory.path());
+    builder().start().await.unwrap().shutdown().await;
+    let log = |member: u8| directory.path().join(format!("member-{member}/raft.log"));
+    std::fs::copy(log(1), log(2)).unwrap();
+    let error = builder().start().await.unwrap_err();
+    assert!(
+        error.to_string().ends_with("directories were mixed up"),
+        "{error}"
+    );
+    coracle::delete_data(directory.path()).unwrap();
+}
+
+#[tokio::test]
+async fn the_data_of_a_running_cluster_cannot_be_deleted() {
+    for members in [1, 3] {
+        let folder = tempfile::tempdir().unwrap();
+        let data = folder.path().join("data");
+        let cluster = without_nodes()
+            .members(members)
+            .data_dir(&data)
+            .start()
+            .await
+            .unwrap();
+        let error = coracle::delete_data(&data).unwrap_err();
+        assert!(
+            error.to_string().ends_with("is in use by another process"),
+            "{error}"
+        );
+        {
+            let error =
+                coracle::program::delete_container_files(&data, &folder.path().join("docker.sock"))
+                    .await
+                    .unwrap_err();
+            assert!(
+                error.to_string().ends_with("is in use by another process"),
+                "{error}"
+            );
+        }
+        cluster.shutdown().await;
+        coracle::delete_data(&data).unwrap();
+        assert!(!data.exists());
+    }
+}
+
+#[tokio::test]
+async fn a_shutdown_gives_the_address_back() {
+    let cluster = without_nodes()
+        .listen(([127, 0, 0, 1], 0).into())
+        .start()
+        .await
+        .unwrap();
+    let address = cluster.address().unwrap();
+    let taken = without_nodes().listen(address).start().await.unwrap_err();
+    assert_eq!(taken.kind(), ErrorKind::Listen);
+    assert!(
+        taken
+            .to_string()
+            .starts_with(&format!("cannot listen on {address}")),
+        "{taken}"
+    );
+    cluster.shutdown().await;
+    let again = without_nodes().listen(address).start().await.unwrap();
+    assert_eq!(again.address(), Some(address));
+    again.shutdown().await;
+}
+
+#[tokio::test]
+async fn two_clusters_in_one_program_know_nothing_of_each_other() {
+    let one = without_nodes().start().await.unwrap();
+    let other = without_nodes().start().await.unwrap();
+    one.apply(&config_map("mine", "1")).await.unwrap();
+    assert_eq!(
+        read(&one, "/api/v1/namespaces/default/configmaps/mine").await["data"]["value"],
+        "1"
+    );
+    assert_eq!(
+        read(&other, "/api/v1/namespaces/default/configmaps/mine").await["code"],
+        404
+    );
+    assert_ne!(one.token(), other.token());
+}
+
+#[tokio::test]
+async fn waiting_says_what_did_not_happen() {
+    let cluster = without_nodes().start().await.unwrap();
+    let waited =
+        |object: &'static str, condition: &'static str| cluster.wait_for(object, condition, SHORT);
+    let error = waited("namespace/default", "phase=Terminating")
+        .await
+        .unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Timeout);
+    assert_eq!(
+        error.to_string(),
+        "namespace/default is not phase=Terminating within 0.05 s\n  status: {\"phase\":\"Active\"}"
+    );
+    let error = waited("shop/deployment/web", "Available")
+        .await
+        .unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Timeout);
+    assert!(
+        error
+            .to_string()
+            .ends_with("\n  deployments.apps shop/web does not exist"),
+        "{error}"
+    );
+    let error = waited("deploymint/web", "Available").await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Invalid);
+    assert_eq!(
+        error.to_string(),
+        "the server doesn't have a resource type \"deploymint\""
+    );
+    let error = waited("web", "Available").await.unwrap_err();
+    assert_eq!(
+        (error.kind(), error.to_string().as_str()),
+        (ErrorKind::Invalid, "\"web\" is not KIND/NAME")
+    );
+    waited("ns/default", "phase=Active").await.unwrap();
+}
+
+#[tokio::test]
+async fn a_bad_manifest_is_refused_as_a_whole() {
+    let cluster = without_nodes().start().await.unwrap();
+    let refused = async |manifest: &str| {
+        let error = cluster.apply(manifest).await.unwrap_err();
+        (error.kind(), error.to_string())
+    };
+    let (kind, message) = refused("a: b: c").await;
+    assert_eq!(kind, ErrorKind::Invalid, "{message}");
+    assert!(!message.contains('\n'), "{message:?}");
+    let nameless = "document 1, line 1, column 1: the object has no metadata.name";
+    assert_eq!(
+        refused("{apiVersion: v1, kind: ConfigMap}").await,
+        (ErrorKind::Invalid, nameless.into())
+    );
+    let unknown = "gadget.example.com/a refused: document 1, line 1, column 30: no matches for kind \"Gadget\" in version \"example.com/v1\"; \
+         install its CustomResourceDefinition first\nthe API server refused 1 of 1 objects; nothing was changed";
+    assert_eq!(
+        refused("{apiVersion: example.com/v1, kind: Gadget, metadata: {name: a}}").await,
+        (ErrorKind::Api, unknown.into())
+    );
+    let two = format!(
+        "{}\n---\n{}",
+        config_map("good", "1"),
+        r#"{"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "Bad"}}"#
+    );
+    let (kind, message) = refused(&two).await;
+    assert_eq!(kind, ErrorKind::Api);
+    let start = "configmap/Bad refused: document 2, line 3, column 56: ConfigMap \"Bad\" is invalid: metadata.name: Invalid value: \"Bad\"";
+    assert!(message.starts_with(start), "{message}");
+    assert_eq!(
+        cluster.apply(config_map("good", "1")).await.unwrap()[0].to_string(),
+        "configmap/good created"
+    );
+    let (kind, message) =
+        refused(r#"{"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "odd"}, "colour": "red"}"#).await;
+    assert_eq!(kind, ErrorKind::Api);
+    assert!(message.contains("colour"), "{message}");
+}
+
+#[tokio::test]
+async fn a_cluster_without_a_wasm_node_takes_no_image() {
+    let cluster = without_nodes().fake_nodes(1).start().await.unwrap();
+    let error = cluster
+        .add_image("example.com/a:1", b"\0asm\x01\0\0\0")
+        .unwrap_err();
+    assert_eq!(
+        error.to_string(),
+        "this process has no node that keeps images"
+    );
+}
+
+#[test]
+fn a_cluster_cannot_be_started_outside_of_a_runtime() {
+    let mut start = std::pin::pin!(without_nodes().start());
+    let mut context = std::task::Context::from_waker(std::task::Waker::noop());
+    let std::task::Poll::Ready(Err(error)) = start.as_mut().poll(&mut context) else {
+        panic!("it started")
+    };
+    assert_eq!(
+        error.to_string(),
+        "a cluster must start inside a tokio runtime"
+    );
+}
+
+#[tokio::test]
+async fn a_dropped_cluster_stops() {
+    let cluster = without_nodes()
+        .listen(([127, 0, 0, 1], 0).into())
+        .start()
+        .await
+        .unwrap();
+    let address = cluster.address().unwrap();
+    drop(cluster);
+    let given_up = Instant::now() + Duration::from_secs(10);
+    while let Err(error) = tokio::net::TcpListener::bind(address).await {
+        assert!(Instant::now() < given_up, "{error}");
+        tokio::task::yield_now().await;
+    }
+}
+
+#[cfg(unix)]
+#[tokio::test]
+async fn no_pod_mounts_the_cache_of_machine_code_be_it_the_default_or_a_named_one() {
+    let program = std::env::current_exe().unwrap();
+    let temporary = tempfile::tempdir().unwrap();
+    let usual = program.ancestors().nth(2).unwrap().join("coracle-code");
+    let named = temporary.path().join("code");
+    for (builder, folder) in [
+        (Cluster::builder(), usual),
+        (Cluster::builder().code_cache(Some(named.clone())), named),
+    ] {
+        let cluster = builder
+            .image("idle", &br#"(module (func (export "_start")))"#[..])
+            .start()
+            .await
+            .unwrap();
+        let container = json!({"name": "c", "image": "idle", "volumeMounts": [{"name": "v", "mountPath": "/v"}]});
+        let volume = json!({"name": "v", "hostPath": {"path": folder}});
+        let spec =
+            json!({"restartPolicy": "Never", "containers": [container], "volumes": [volume]});
+        cluster
+            .apply(&json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p"}, "spec": spec}))
+            .await
+            .unwrap();
+        let is_hidden = crate::support::waiting::at_last(
+            "the pod has started or not",
+            Duration::from_mins(1),
+            async || {
+                let events = read(&cluster, "/api/v1/namespaces/default/events")
+                    .await
+                    .to_string();
+                (events.contains("the node hides") || events.contains("\"Started\""))
+                    .then(|| events.contains("the node hides"))
+            },
+        );
+        assert!(is_hidden.await, "a pod has mounted {}", folder.display());
+        cluster.shutdown().await;
+    }
+}

@@ -1,0 +1,165 @@
+//! Stored revocations and keys that cannot be decoded.
+
+use axum::body::Body;
+use coracle::{Cluster, ClusterClock};
+use coracle_api::UserInfo;
+use coracle_credentials::keyring::{Credential, Holder, KEYS, REVOCATIONS, put};
+use coracle_server::http::Trusted;
+use coracle_store::Transaction;
+use http_body_util::BodyExt as _;
+use serde_json::{Value, json};
+use tower::ServiceExt as _;
+
+use super::Internals as _;
+
+const NAMESPACES: &str = "GET /api/v1/namespaces";
+
+const REPLACE_KEYS: &str = "POST /coracle/v1/keys/replace";
+
+const REMEDY: &str = "`coracle keys replace`";
+
+/// How a client proves who it is.
+enum Client {
+    Token(String),
+    Certificate(Credential),
+}
+
+fn administrator_of(cluster: &Cluster) -> Client {
+    Client::Token(cluster.token())
+}
+
+/// A certificate that is signed now.
+fn certificate(cluster: &Cluster, user: &str) -> Client {
+    let server = cluster.server();
+    let holder = Holder::User {
+        name: user.into(),
+        signed_at: server.replica.view().revision(),
+    };
+    Client::Certificate(Credential::new(&server.api.keyring.identity(), holder))
+}
+
+/// Sends `METHOD PATH`, and returns the body of a success or the message of a refusal.
+async fn ask(cluster: &Cluster, client: &Client, line: &str) -> Result<Value, String> {
+    let (method, path) = line.split_once(' ').unwrap();
+    let request = http::Request::builder()
+        .method(method)
+        .uri(path)
+        .header("content-type", "application/json");
+    let request = match client {
+        Client::Token(token) => request.header("authorization", format!("Bearer {token}")),
+        Client::Certificate(credential) => request
+            .extension(Trusted(UserInfo::admin("user")))
+            .extension(credential.clone()),
+    };
+    let response = coracle_server::http::router(cluster.server())
+        .oneshot(request.body(Body::from("{}")).unwrap())
+        .await
+        .unwrap();
+    let is_success = response.status().is_success();
+    let body: Value =
+        serde_json::from_slice(&response.into_body().collect().await.unwrap().to_bytes()).unwrap();
+    if is_success {
+        Ok(body)
+    } else {
+        Err(body["message"].to_string())
+    }
+}
+
+async fn damage(cluster: &Cluster, name: &str) {
+    let transaction = Transaction {
+        writes: vec![put(name, &json!({"users": 7}))],
+        ..Transaction::default()
+    };
+    cluster
+        .server()
+        .replica
+        .propose(transaction)
+        .await
+        .unwrap()
+        .unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_unreadable_revocation_list_refuses_all_certificates_until_the_keys_are_replaced() {
+    let cluster = Cluster::builder()
+        .clock(ClusterClock::Virtual)
+        .members(3)
+        .nodes(0)
+        .start()
+        .await
+        .unwrap();
+    let admin = administrator_of(&cluster);
+    let jane = certificate(&cluster, "jane");
+    ask(&cluster, &admin, "POST /coracle/v1/users/revoke?name=jane")
+        .await
+        .unwrap();
+    damage(&cluster, REVOCATIONS).await;
+    assert!(
+        ask(&cluster, &jane, NAMESPACES)
+            .await
+            .unwrap_err()
+            .contains(REMEDY)
+    );
+    assert!(cluster.member_health().warnings.concat().contains(REMEDY));
+
+    // Neither write may start a new list, which would lack Jane.
+    let refusal = ask(&cluster, &admin, "POST /coracle/v1/users/revoke?name=joe")
+        .await
+        .unwrap_err();
+    assert!(refusal.contains(REMEDY), "{refusal}");
+    ask(&cluster, &admin, "POST /coracle/v1/members/remove?id=3")
+        .await
+        .unwrap();
+    assert!(
+        ask(&cluster, &jane, NAMESPACES)
+            .await
+            .unwrap_err()
+            .contains(REMEDY)
+    );
+
+    // The replacement is refused until the removed member has left the Raft group.
+    tokio::time::sleep(std::time::Duration::from_mins(1)).await;
+    ask(&cluster, &admin, REPLACE_KEYS).await.unwrap();
+    ask(&cluster, &jane, NAMESPACES).await.unwrap_err();
+    ask(&cluster, &certificate(&cluster, "joe"), NAMESPACES)
+        .await
+        .unwrap();
+    assert_eq!(cluster.member_health().warnings, [""; 0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn unreadable_new_keys_end_the_credentials_of_the_old_ones() {
+    let cluster = Cluster::builder()
+        .clock(ClusterClock::Virtual)
+        .nodes(0)
+        .start()
+        .await
+        .unwrap();
+    cluster
+        .apply("{apiVersion: v1, kind: ServiceAccount, metadata: {name: robot}}")
+        .await
+        .unwrap();
+    let admin = administrator_of(&cluster);
+    let issued = ask(
+        &cluster,
+        &admin,
+        "POST /api/v1/namespaces/default/serviceaccounts/robot/token",
+    )
+    .await
+    .unwrap();
+    let robot = Client::Token(issued["status"]["token"].as_str().unwrap().to_owned());
+    let jane = certificate(&cluster, "jane");
+    damage(&cluster, KEYS).await;
+    for client in [&robot, &jane] {
+        assert!(
+            ask(&cluster, client, "GET /api")
+                .await
+                .unwrap_err()
+                .contains(REMEDY)
+        );
+    }
+    ask(&cluster, &admin, REPLACE_KEYS).await.unwrap();
+    ask(&cluster, &certificate(&cluster, "jane"), NAMESPACES)
+        .await
+        .unwrap();
+}

@@ -1,0 +1,32 @@
+//! Clusters as a program embeds them, through the public library alone, except in `internals`.
+//! All tests are one program: each program links wasmtime.
+
+// `bindgen!` ignores `wasmtime_crate` for flags. An embedder has no dependency on wasmtime, so
+// these tests have none either.
+extern crate self as wasmtime;
+use coracle::wasmtime::Result;
+use coracle::wasmtime::ValRaw;
+use coracle::wasmtime::component;
+
+mod backup;
+mod components;
+mod damage;
+mod embedding;
+mod failover;
+mod faults;
+mod functions;
+mod half_open;
+mod internals;
+mod key_values;
+mod library;
+mod manifests;
+mod members;
+mod outgoing;
+mod readme;
+mod search;
+mod snapshots;
+mod support;
+#[cfg(target_os = "linux")]
+mod threads;
+mod virtual_time;
+mod why;

@@ -1,0 +1,28 @@
+//! The README's samples for embedding. Each is a file here, so it compiles and runs.
+
+#[rustfmt::skip]
+#[expect(clippy::print_stdout, reason = "the sample prints its result")]
+mod program;
+#[rustfmt::skip]
+mod test;
+
+#[test]
+fn the_readme_has_these_samples_word_for_word() {
+    let (_, section) = include_str!("../../README.md")
+        .split_once("\n## In your program\n")
+        .unwrap();
+    let samples: Vec<&str> = section
+        .split("```")
+        .filter_map(|block| block.strip_prefix("rust\n"))
+        .collect();
+    // A file has its header before the sample, and the program has a test of it behind.
+    let files = [
+        include_str!("readme/program.rs")
+            .split("\n#[test]")
+            .next()
+            .unwrap(),
+        include_str!("readme/test.rs"),
+    ];
+    let compiled = files.map(|file| file.split_once("\n\n").unwrap().1);
+    assert_eq!(samples, compiled);
+}

@@ -1,0 +1,64 @@
+//! Programs of `tests/guests`, built once a test run.
+
+use std::path::PathBuf;
+use std::process::Command;
+use std::sync::OnceLock;
+
+/// The component of a program, or of a library as `examples/NAME`.
+pub(crate) fn component(name: &str) -> Vec<u8> {
+    static BUILT: OnceLock<PathBuf> = OnceLock::new();
+    let target = BUILT.get_or_init(|| {
+        let manifest = concat!(env!("CARGO_MANIFEST_DIR"), "/guests/Cargo.toml");
+        let target = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join("test-guests");
+        let built = Command::new(env!("CARGO"))
+            .args([
+                "build",
+                "--quiet",
+                "--release",
+                "--bins",
+                "--examples",
+                "--locked",
+                "--target",
+                "wasm32-wasip2",
+                "--manifest-path",
+                manifest,
+            ])
+            .arg("--target-dir")
+            .arg(&target)
+            .env_remove("CARGO_ENCODED_RUSTFLAGS")
+            .status()
+            .unwrap();
+        assert!(built.success(), "the test's guests do not build");
+        target
+    });
+    std::fs::read(target.join(format!("wasm32-wasip2/release/{name}.wasm"))).unwrap()
+}
+
+/// Builds one of the programs that the runtime's own tests run.
+pub(crate) fn program(name: &str, target: &str) -> Vec<u8> {
+    let source = format!(
+        "{}/../crates/runtime-wasm/tests/programs/{name}.rs",
+        env!("CARGO_MANIFEST_DIR")
+    );
+    let folder = tempfile::tempdir().unwrap();
+    let built = folder.path().join("program.wasm");
+    let flags = [
+        "--edition",
+        "2024",
+        "--target",
+        target,
+        "-C",
+        "opt-level=1",
+        "-C",
+        "strip=symbols",
+    ];
+    let status = Command::new("rustc")
+        .args(flags)
+        .arg(source)
+        .arg("-o")
+        .arg(&built)
+        .status()
+        .unwrap();
+    assert!(status.success(), "the program does not build");
+    std::fs::read(built).unwrap()
+}
