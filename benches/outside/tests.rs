@@ -1,4 +1,4 @@
-//! The tests of the crate that `outside.sh` builds. They use only what the baseline has too.
+//! The tests of the crate that `scripts/bench-outside.sh` builds.
 
 use std::time::Duration;
 

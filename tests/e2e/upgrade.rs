@@ -21,7 +21,7 @@ tests! {
     machines_of_two_versions_are_one_cluster_until_all_are_upgraded: [Members(3)],
 }
 
-/// `tests/releases/record` made their archives.
+/// `scripts/record-release.sh` made their archives.
 const RELEASES: [&str; 1] = ["0.1.0"];
 const MEMBERS: &str = "/coracle/v1/members";
 

@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
-# dashboard-picture PROGRAM: makes dashboard.png, the README's picture. It needs Chromium, and runs a cluster in a network namespace.
+# dashboard-picture.sh BINARY: makes docs/dashboard.png, the README's picture. It needs Chromium, and runs a cluster in a network namespace.
 set -euo pipefail
 [ -n "${INSIDE:-}" ] || INSIDE=1 exec unshare --map-root-user --net "$0" "$@"
 ip link set lo up
 
-program=$(realpath "${1:?name the program}")
-cd "$(dirname "$0")"
+program=$(realpath "${1:?name the binary}")
+cd "$(dirname "$0")/../docs"
 HOME=$(mktemp -d)
 unset KUBECONFIG XDG_CONFIG_HOME XDG_DATA_HOME
 trap '"$program" down; rm -rf "$HOME"' EXIT

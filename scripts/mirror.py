@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""mirror COPY [--anew]: makes the folder COPY equal to the working tree, without the files that git ignores.
+"""mirror.py COPY [--anew]: makes the directory COPY equal to the working tree, without the files that git ignores.
 
 Cargo judges a source by its modification time, and compiles the tree's path into tests. A fresh clone changes both; the copy changes neither.
 A file is written only if it differs, and then gets the present time. No time ever goes back, so a reverted change is built again, too.

@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
 # Packs a release for Linux: an archive, a .deb, and an image FROM scratch.
 #
-#   ./dist TAG              builds the sources of a tag with the profile `dist`
-#   ./dist --binary FILE    packs a binary that is built already
+#   scripts/dist.sh TAG              builds the sources of a tag with the profile `dist`
+#   scripts/dist.sh --binary FILE    packs a binary that is already built
 #
-#   --out FOLDER            where the files go (default: target/packages)
-#   --no-deb, --no-image    for a machine without dpkg-dev, or without Docker Engine
+#   --out DIRECTORY                  where the files go (default: target/packages)
+#   --no-deb, --no-image             for a machine without dpkg-dev, or without Docker Engine
 #
 # The binary needs the C library of the building machine, or a newer one. DEBFULLNAME and DEBEMAIL name the maintainer of the .deb.
 set -euo pipefail
@@ -16,21 +16,21 @@ fail() {
   exit 1
 }
 
-top=$(dirname "$(realpath "${BASH_SOURCE[0]}")")
+top=$(realpath "$(dirname "$(realpath "${BASH_SOURCE[0]}")")/..")
 tag='' binary='' out=$top/target/packages deb=yes image=yes
 while (($#)); do
   case $1 in
     --binary) binary=$(realpath -e "${2:?needs a file}"); shift ;;
-    --out) out=$(realpath -m "${2:?needs a folder}"); shift ;;
+    --out) out=$(realpath -m "${2:?needs a directory}"); shift ;;
     --no-deb) deb= ;;
     --no-image) image= ;;
     -h | --help) sed -n '2,/^set/s/^# \?//p' "${BASH_SOURCE[0]}"; exit ;;
-    -*) fail "unknown option $1; see ./dist --help" ;;
+    -*) fail "unknown option $1; see scripts/dist.sh --help" ;;
     *) tag=$1 ;;
   esac
   shift
 done
-[[ $tag$binary ]] || fail "name a tag or --binary FILE; see ./dist --help"
+[[ $tag$binary ]] || fail "name a tag or --binary FILE; see scripts/dist.sh --help"
 [[ ! $deb ]] || command -v dpkg-shlibdeps >/dev/null || fail "the .deb needs dpkg-dev; install it, or say --no-deb"
 [[ ! $image ]] || docker version >/dev/null 2>&1 || fail "the image needs Docker Engine; start it, or say --no-image"
 
@@ -58,7 +58,7 @@ archive() {
   install -D "$binary" "$tree/bin/coracle"
   mkdir -p "$share"/{doc/coracle/examples,bash-completion/completions,zsh/site-functions,fish/vendor_completions.d}
   cp -r "$work"/source/{README.md,CHANGELOG.md,LICENSE,docs} "$share/doc/coracle"
-  (cd "$work/source" && "$top/.ci/licences.py") >"$share/doc/coracle/THIRD-PARTY-LICENSES"
+  (cd "$work/source" && "$top/scripts/licences.py") >"$share/doc/coracle/THIRD-PARTY-LICENSES"
   cp -r "$work/source/examples/web" "$share/doc/coracle/examples"
   if "$binary" help man >/dev/null 2>&1; then
     "$binary" man "$share/man/man1"

@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
-# embedding-guide.sh FOLDER: follows docs/guides/embedding.md word for word, in a new crate FOLDER/shop outside the workspace.
+# embedding-guide.sh DIRECTORY: follows docs/guides/embedding.md word for word, in a new crate DIRECTORY/shop outside the workspace.
 # It fails unless each command succeeds and prints what the guide shows. It needs port 3000, curl and Python's venv.
 set -euo pipefail
 
 TOP=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
-mkdir -p "${1:?name a folder outside the repository}"
+mkdir -p "${1:?name a directory outside the repository}"
 cd "$1"
 OUTPUT=$PWD/output
 ln -sfn "$TOP" coracle

@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
-# guide.sh FOLDER: follows docs/guides/testing.md word for word, in a new crate FOLDER/databases outside the workspace.
-# It fails unless the search prints the guide's report, the report's last line replays it, and the guide's fix mends it.
+# testing-guide.sh DIRECTORY: follows docs/guides/testing.md word for word, in a new crate DIRECTORY/databases outside the workspace.
+# It fails unless the search prints the guide's report, the report's last line replays it, and the guide's fix makes the test pass.
 set -euo pipefail
 
 TOP=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
-mkdir -p "${1:?name a folder outside the repository}"/databases/{src,tests}
+mkdir -p "${1:?name a directory outside the repository}"/databases/{src,tests}
 ln -sfn "$TOP" "$1/coracle"
 cd "$1/databases"
 cp "$TOP/rust-toolchain.toml" .

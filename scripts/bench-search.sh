@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# search.sh FOLDER: measures the runs of a search against one start of etcd with kube-apiserver, five times each in turn.
+# bench-search.sh DIRECTORY: measures the runs of a search against one start of etcd with kube-apiserver, five times each in turn.
 #
 # The search is that of examples/search_test.rs for the correct operator, in a crate with the Cargo.toml of docs/guides/testing.md.
 # A start lasts until /readyz answers, as envtest waits for it. It needs etcd, kube-apiserver, openssl and curl on the path;
@@ -7,7 +7,7 @@
 set -euo pipefail
 
 TOP=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
-"$TOP/tests/guide.sh" "${1:?name a folder outside the repository}" >&2
+"$TOP/scripts/testing-guide.sh" "${1:?name a directory outside the repository}" >&2
 cd "$1/databases"
 mkdir -p examples/search_test
 cp "$TOP/examples/search_test.rs" examples/search_test/main.rs

@@ -1,12 +1,14 @@
 #!/usr/bin/env bash
-# record PROGRAM: saves a data directory and a backup of that release beside this script. `e2e/upgrade.rs` starts each later program on both.
+# record-release.sh BINARY: saves a data directory and a backup of that release in tests/releases.
+# `tests/e2e/upgrade.rs` starts each later version on both.
 #
 # The archive has the keys of a cluster that never served anybody. The cluster runs in a network namespace, so it stores no address of this machine.
 set -euo pipefail
 [ -n "${INSIDE:-}" ] || INSIDE=1 exec unshare --map-root-user --net "$0" "$@"
 ip link set lo up
 
-program=$(realpath "${1:?name the program}") here=$(dirname "$(realpath "$0")")
+program=$(realpath "${1:?name the binary}")
+releases=$(realpath "$(dirname "$0")/../tests/releases")
 HOME=$(mktemp -d)
 unset KUBECONFIG XDG_CONFIG_HOME XDG_DATA_HOME
 cd "$HOME"
@@ -15,7 +17,7 @@ trap '"$program" down --data-dir data &>/dev/null || true; rm -rf "$HOME"' EXIT
 "$program" up -d --name desk --data-dir data --docker off --host-network off
 echo '(module (func (export "_start")))' >empty.wat
 "$program" image import empty:1 empty.wat
-"$program" apply -f "$here/objects.yaml" --wait
+"$program" apply -f "$releases/objects.yaml" --wait
 volume=(data/volumes/*)
 echo kept >"${volume[0]}/note"
 "$program" snapshot save backup
@@ -23,4 +25,4 @@ echo kept >"${volume[0]}/note"
 # The test has another home.
 sed -i "s|^$HOME|..|" data/key-file
 # Machine code is only a cache.
-tar --owner=0 --group=0 --exclude='*.cwasm' -czf "$here/$("$program" --version | cut -d' ' -f2).tar.gz" .config backup data
+tar --owner=0 --group=0 --exclude='*.cwasm' -czf "$releases/$("$program" --version | cut -d' ' -f2).tar.gz" .config backup data

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# build-times.sh [ROW...]: measures builds and tests in fresh clones of HEAD, and prints wall and processor time. All rows take hours.
+# build-times.sh [ROW...]: measures builds and tests in fresh clones of HEAD, and prints wall and CPU time. All rows take hours.
 #
 #   ci-cold     .ci/run with an empty cache, tools included
 #   ci-warm     .ci/run in another clone, after a change in apiserver
@@ -7,17 +7,19 @@
 #   test-warm   the same, built before
 #   up          the README's first command, until the pods are Ready
 #   both        that, and then cargo test --workspace in the same clone
+#   release     cargo build --release
+#   outside     the first cargo build of a new crate that depends on coracle, with its default features
 #   embed       the first cargo test of a new crate that depends on coracle, without the feature wasm
 #   embed-wasm  the same with it
 #   edit        one line changed in apiserver, until that crate's tests have run, with CONTRIBUTING's settings
 #   dist        the build of profile dist, and the size of its binary
 #
-# A warm row prepares itself unless its cold row ran before. Processor time excludes Docker Engine and its containers.
-# CORACLE_BENCH_COMMIT names another commit, for a ratio. 23bc888 needs the targets wasm32-wasip1 and wasm32-wasip2 installed.
+# A warm row prepares itself unless its cold row ran before. CPU time excludes Docker Engine and its containers.
+# CORACLE_BENCH_COMMIT names another commit, for a ratio.
 # The builds need room in TMPDIR. Only the logs stay there.
 set -euo pipefail
 
-ROWS=(ci-cold ci-warm test-cold test-warm up both embed embed-wasm edit dist)
+ROWS=(ci-cold ci-warm test-cold test-warm up both release outside embed embed-wasm edit dist)
 [ $# -gt 0 ] || set -- "${ROWS[@]}"
 for row; do
   [[ " ${ROWS[*]} " == *" $row "* ]] || { echo "there is no row $row: ${ROWS[*]}" >&2 && exit 2; }
@@ -41,7 +43,7 @@ measure() {
   local TIMEFORMAT='%R %U %S' times result=passed
   times=$({ time logged "$@"; } 2>&1) || { result=FAILED && failed=1; }
   LC_ALL=C awk -v row="$row" -v result="$result" '{
-    printf "%-10s  wall %5.0f s (%4.1f min)  processor %5.0f s  %s\n", row, $1, $1 / 60, $2 + $3, result }' <<<"$times"
+    printf "%-10s  wall %5.0f s (%4.1f min)  CPU %5.0f s  %s\n", row, $1, $1 / 60, $2 + $3, result }' <<<"$times"
 }
 
 # clone NAME: enters a fresh clone, and removes the last one with its builds. No row measures the download of the locked crates.
@@ -68,12 +70,48 @@ until_ready() {
   kill "$pid" && wait "$pid"
 }
 
-# embed FEATURES: a crate outside the workspace, so without its lock file and its profiles.
-embed() {
+# Enters an empty crate next to a fresh clone. It is outside the workspace, so it has neither its lock file nor its profiles.
+new_crate() {
   clone coracle
   mkdir -p ../mine/src
   cp rust-toolchain.toml ../mine
   cd ../mine
+}
+
+# measure_new_crate COMMAND...: also prints how many crates the command compiled.
+measure_new_crate() {
+  prepare cargo fetch
+  measure "$@"
+  printf '%-10s  %s crates\n' "$row" "$(grep -c 'Compiling ' "$LOGS/$row.log")"
+}
+
+outside() {
+  new_crate
+  cat >Cargo.toml <<END
+[package]
+name = "mine"
+edition = "2024"
+
+[dependencies]
+coracle = { path = "../coracle/crates/coracle" }
+tokio = { version = "1", features = ["macros", "rt-multi-thread"] }
+
+[patch.crates-io]
+protobuf-build = { path = "../coracle/crates/protobuf-build" }
+END
+  cat >src/main.rs <<END
+#[tokio::main]
+async fn main() {
+    let cluster = coracle::Cluster::builder().start().await.unwrap();
+    cluster.shutdown().await;
+}
+END
+  measure_new_crate cargo build
+}
+
+# embed FEATURES
+embed() {
+  new_crate
   cat >Cargo.toml <<END
 [package]
 name = "mine"
@@ -90,12 +128,10 @@ async fn a_cluster_starts() {
     coracle::Cluster::builder().nodes(0).fake_nodes(1).start().await.unwrap().shutdown().await;
 }
 END
-  prepare cargo fetch
-  measure cargo test
-  printf '%-10s  %s crates\n' "$row" "$(grep -c 'Compiling ' "$LOGS/$row.log")"
+  measure_new_crate cargo test
 }
 
-echo "commit $COMMIT, $(nproc) processors, logs in $LOGS"
+echo "commit $COMMIT, $(nproc) CPUs, logs in $LOGS"
 for row; do
   case $row in
     ci-cold)
@@ -123,6 +159,11 @@ for row; do
       measure until_ready
       [ "$row" = up ] || measure cargo test --workspace --no-fail-fast
       ;;
+    release)
+      clone release
+      measure cargo build --release
+      ;;
+    outside) outside ;;
     embed) embed '"client"' ;;
     embed-wasm) embed '"client", "wasm"' ;;
     edit)

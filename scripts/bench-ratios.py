@@ -1,0 +1,68 @@
+#!/usr/bin/env python3
+"""bench-ratios.py [FILE...]: reads the output of benchmarks, updates their rows in benches/README.md, and draws benches/ratios.svg."""
+import fileinput
+import math
+import re
+import sys
+from html import escape
+from pathlib import Path
+
+BENCHES = Path(__file__).resolve().parent.parent / "benches"
+# The operation, the peer, the command, and a pattern in which # stands for the ratio. A leading "1/" means that the output has its inverse.
+ROWS = [
+    ("starting a test API server", "etcd and kube-apiserver", "bench envtest", "every 2 ms: Coracle is faster#"),
+    ("the same, polled as envtest does", "etcd and kube-apiserver", "bench envtest", "as by envtest: Coracle is faster#"),
+    ("one run of the search, on two threads", "starting that pair", "scripts/bench-search.sh DIR", "of a start: all processors#"),
+    ("the same with mimalloc", "starting that pair", "scripts/bench-search.sh DIR", "of a start: .*?with mimalloc#"),
+    ("one run of the search, on one thread", "starting that pair", "scripts/bench-search.sh DIR", "of a start: .*?one thread#"),
+    ("requests to a WASI 0.2 service", "wasmtime serve", "bench wasm-http", "beside wasmtime serve, 0.2#"),
+    ("requests to a WASI 0.3 service", "wasmtime serve", "bench wasm-http", "beside wasmtime serve, 0.3#"),
+    ("requests to a WASI 0.2 service", "native axum", "bench wasm-http", "0.2 beside a native server#"),
+    ("requests to a WASI 0.3 service", "native axum", "bench wasm-http", "0.3 beside a native server#"),
+    ("requests through the Ingress*", "nginx", "bench wasm-ingress", "the Ingress beside nginx#"),
+    ("a guest calls its host*", "bare wasmtime", "bench calls", "1/the same in Coracle, beside that#"),
+    ("the host calls an export*", "bare wasmtime", "bench calls", "1/time beside bare wasmtime#"),
+    ("requests through a Service's port", "HAProxy", "bench network-proxy", "32 connections: HAProxy.*?beside HAProxy#"),
+    ("new connections to a Service's port", "HAProxy", "bench network-proxy", "8 at a time: HAProxy.*?beside HAProxy#"),
+    ("writes to three members, 1 client", "etcd", "bench members-writes", "fsync, 3 members, 1 clients.*?ratio#"),
+    ("writes to three members, 64 clients", "etcd", "bench members-writes", "fsync, 3 members, 64 clients.*?ratio#"),
+    ("starting 100 container pods", "200 calls of docker run", "bench containers-many", "1/`docker run`.*?ratio#"),
+]
+HEAD = "| operation | compared with | times as fast | command |\n| --- | --- | --- | --- |\n"
+
+
+def measured(pattern, output):
+    """The last ratio that the output has for a row."""
+    found = re.findall(pattern.removeprefix("1/").replace("#", r" +([0-9.]+)"), output, re.DOTALL)
+    return float(f"{float(found[-1]) ** (-1 if pattern.startswith('1/') else 1):.3g}") if found else None
+
+
+def chart(bars):
+    """Bars on a logarithmic axis from 0.05 to 1,000. They begin at the peer's speed."""
+    def x(ratio):
+        return round(520 + 100 * math.log10(min(max(ratio, 0.05), 1000)))
+
+    bottom = 30 + 18 * len(bars)
+    yield f'<svg xmlns="http://www.w3.org/2000/svg" width="860" height="{bottom + 6}" font-family="sans-serif" font-size="11">'
+    yield '<rect width="100%" height="100%" fill="white"/>'
+    for ratio in (0.1, 1, 10, 100, 1000):
+        yield f'<path d="M{x(ratio)} 24V{bottom}" stroke="#ccc"/><text x="{x(ratio)}" y="17" text-anchor="middle">{ratio}×</text>'
+    for index, (label, ratio) in enumerate(bars):
+        y, colour = 39 + 18 * index, "#2166ac" if ratio >= 1 else "#d6604d"
+        yield (f'<text x="380" y="{y + 4}" text-anchor="end">{escape(label)}</text>'
+               f'<path d="M{x(1)} {y}H{x(ratio)}" stroke="{colour}" stroke-width="12"/>'
+               f'<text x="{x(max(ratio, 1)) + 5}" y="{y + 4}">{ratio:g}</text>')
+    yield "</svg>\n"
+
+
+output, page = "".join(fileinput.input(encoding="utf-8")), (BENCHES / "README.md").read_text("utf-8")
+if not any(measured(row[-1], output) for row in ROWS):
+    sys.exit("error: the input has no ratio of the table; is the peer installed?")
+table, bars = HEAD, []
+for subject, peer, command, pattern in ROWS:
+    start = f"| {subject} | {peer} |"
+    if ratio := measured(pattern, output) or measured(re.escape(start) + "#", page):
+        table += f"{start} {ratio:g} | `{command}` |\n"
+        bars.append((f"{subject}, vs. {peer}", ratio))
+(BENCHES / "README.md").write_text(re.sub(re.escape(HEAD) + r"(\|.*\n)*", table, page), "utf-8")
+(BENCHES / "ratios.svg").write_text("\n".join(chart(bars)), "utf-8")
