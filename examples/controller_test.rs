@@ -1,9 +1,9 @@
-//! A kube-rs controller tested against real Deployments, ReplicaSets, a scheduler and nodes under
-//! virtual time. Twenty minutes of a cluster take milliseconds here, without Docker, etcd or a
+//! A kube-rs controller, tested under virtual time against real Deployments, ReplicaSets, a
+//! scheduler and nodes. Twenty minutes in the cluster take milliseconds, without Docker, etcd or a
 //! network.
 //!
-//! `cargo test -p coracle-examples` tests it, `cargo run -p coracle-examples --example
-//! controller_test` shows it.
+//! Test it with `cargo test -p coracle-examples`, or watch it with
+//! `cargo run -p coracle-examples --example controller_test`.
 #![expect(clippy::print_stdout, reason = "an example prints what it does")]
 
 use std::time::{Duration, Instant};
@@ -12,9 +12,10 @@ use coracle::{Cluster, ClusterClock};
 use k8s_openapi::api::apps::v1::Deployment;
 use k8s_openapi::api::core::v1::Pod;
 use kube::api::{Api, ListParams, Patch, PatchParams};
-use serde_json::json;
+use serde_json::{Value, json};
+use tokio::time::sleep;
 
-/// The controller under test: it puts Deployments to sleep.
+/// The controller under test. It puts Deployments to sleep by scaling them to zero.
 mod sleeper {
     use std::sync::Arc;
     use std::time::{Duration, SystemTime};
@@ -27,11 +28,11 @@ mod sleeper {
     use kube::{Client, ResourceExt as _};
     use serde_json::json;
 
-    /// How long after it became Available a Deployment is scaled to nothing, in seconds.
+    /// The annotation that says how many seconds a Deployment may stay Available.
     pub(crate) const SLEEP_AFTER: &str = "example.com/sleep-after-seconds";
 
-    /// The controller's context. Its clock is an argument: in production `SystemTime::now`, in a
-    /// test the cluster's.
+    /// The controller takes its clock as an argument: `SystemTime::now` in production, and the
+    /// cluster's virtual clock in a test.
     pub(crate) struct Context {
         pub(crate) client: Client,
         pub(crate) clock: Box<dyn Fn() -> SystemTime + Send + Sync>,
@@ -41,59 +42,52 @@ mod sleeper {
     pub(crate) async fn run(context: Context) {
         let deployments = Api::<Deployment>::all(context.client.clone());
         Controller::new(deployments, watcher::Config::default())
-            .run(
-                reconcile,
-                |_, _, _| Action::requeue(Duration::from_secs(5)),
-                Arc::new(context),
-            )
-            .for_each(|_| std::future::ready(()))
+            .run(reconcile, retry_later, Arc::new(context))
+            .for_each(async |_| ())
             .await;
+    }
+
+    fn retry_later(_: Arc<Deployment>, _: &kube::Error, _: Arc<Context>) -> Action {
+        Action::requeue(Duration::from_secs(5))
     }
 
     async fn reconcile(
         deployment: Arc<Deployment>,
         context: Arc<Context>,
     ) -> Result<Action, kube::Error> {
-        let wanted = deployment
-            .spec
-            .as_ref()
-            .and_then(|spec| spec.replicas)
-            .unwrap_or(1);
-        let (Some(after), Some(since)) = (sleep_after(&deployment), available_since(&deployment))
-        else {
+        let replicas = deployment.spec.as_ref().and_then(|spec| spec.replicas);
+        if replicas == Some(0) {
+            return Ok(Action::await_change());
+        }
+        let Some(bedtime) = bedtime(&deployment) else {
             return Ok(Action::await_change());
         };
-        if wanted == 0 {
-            return Ok(Action::await_change());
+
+        let now = (context.clock)();
+        let remaining = bedtime.duration_since(now).unwrap_or_default();
+        if !remaining.is_zero() {
+            return Ok(Action::requeue(remaining));
         }
-        match (since + after).duration_since((context.clock)()) {
-            Ok(rest) if !rest.is_zero() => Ok(Action::requeue(rest)),
-            _ => {
-                let namespace = deployment.namespace().unwrap_or_default();
-                let deployments: Api<Deployment> =
-                    Api::namespaced(context.client.clone(), &namespace);
-                let asleep = Patch::Merge(json!({"spec": {"replicas": 0}}));
-                deployments
-                    .patch(&deployment.name_any(), &PatchParams::default(), &asleep)
-                    .await?;
-                Ok(Action::await_change())
-            }
-        }
+
+        let name = deployment.name_any();
+        let namespace = deployment.namespace().unwrap_or_default();
+        let api: Api<Deployment> = Api::namespaced(context.client.clone(), &namespace);
+        let patch = Patch::Merge(json!({"spec": {"replicas": 0}}));
+        api.patch(&name, &PatchParams::default(), &patch).await?;
+        Ok(Action::await_change())
     }
 
-    fn sleep_after(deployment: &Deployment) -> Option<Duration> {
-        deployment
-            .annotations()
-            .get(SLEEP_AFTER)?
-            .parse()
-            .ok()
-            .map(Duration::from_secs)
+    /// When the Deployment should be scaled to zero, if it has the annotation and is Available.
+    fn bedtime(deployment: &Deployment) -> Option<SystemTime> {
+        let annotation = deployment.annotations().get(SLEEP_AFTER)?;
+        let delay = Duration::from_secs(annotation.parse().ok()?);
+        Some(available_since(deployment)? + delay)
     }
 
-    /// Since when it is Available; nothing while its status is about an older spec: just woken, it
-    /// must not sleep again at once.
     fn available_since(deployment: &Deployment) -> Option<SystemTime> {
         let status = deployment.status.as_ref()?;
+        // Right after someone scales the Deployment up, its status still describes the old spec.
+        // Trusting that status would put it back to sleep at once.
         if status.observed_generation < deployment.metadata.generation {
             return None;
         }
@@ -101,14 +95,12 @@ mod sleeper {
         let available = conditions
             .iter()
             .find(|condition| condition.type_ == "Available" && condition.status == "True")?;
-        available
-            .last_transition_time
-            .as_ref()
-            .map(|time| time.0.into())
+        let since = available.last_transition_time.as_ref()?;
+        Some(since.0.into())
     }
 }
 
-/// A cluster under virtual time, with the controller running against it.
+/// Starts a cluster under virtual time, and runs the controller against it.
 async fn cluster_with_sleeper() -> anyhow::Result<Cluster> {
     let cluster = Cluster::builder()
         .clock(ClusterClock::Virtual)
@@ -116,20 +108,26 @@ async fn cluster_with_sleeper() -> anyhow::Result<Cluster> {
         .seed(1)
         .start()
         .await?;
-    let start = cluster.now();
-    let origin = tokio::time::Instant::now();
-    let clock = Box::new(move || start + origin.elapsed());
-    tokio::spawn(sleeper::run(sleeper::Context {
+
+    let start_time = cluster.now();
+    let started = tokio::time::Instant::now();
+    let context = sleeper::Context {
         client: cluster.client(),
-        clock,
-    }));
+        clock: Box::new(move || start_time + started.elapsed()),
+    };
+    tokio::spawn(sleeper::run(context));
     Ok(cluster)
 }
 
-fn web(sleep_after: Duration) -> String {
+/// A Deployment of three pods that should sleep after ten minutes.
+fn web_deployment() -> Value {
     json!({
-        "apiVersion": "apps/v1", "kind": "Deployment",
-        "metadata": {"name": "web", "annotations": {sleeper::SLEEP_AFTER: sleep_after.as_secs().to_string()}},
+        "apiVersion": "apps/v1",
+        "kind": "Deployment",
+        "metadata": {
+            "name": "web",
+            "annotations": {sleeper::SLEEP_AFTER: "600"},
+        },
         "spec": {
             "replicas": 3,
             "selector": {"matchLabels": {"app": "web"}},
@@ -139,63 +137,38 @@ fn web(sleep_after: Duration) -> String {
             },
         },
     })
-    .to_string()
 }
 
-async fn pods(cluster: &Cluster) -> anyhow::Result<usize> {
+/// Lets virtual time pass, then counts the Deployment's pods.
+async fn pods_after(cluster: &Cluster, minutes: u64) -> anyhow::Result<usize> {
+    sleep(Duration::from_mins(minutes)).await;
+
     let pods: Api<Pod> = Api::default_namespaced(cluster.client());
-    Ok(pods
-        .list(&ListParams::default().labels("app=web"))
-        .await?
-        .items
-        .len())
+    let selector = ListParams::default().labels("app=web");
+    let count = pods.list(&selector).await?.items.len();
+    println!("{minutes} minutes later: {count} pods");
+    Ok(count)
 }
 
-/// Ten minutes after it became Available the Deployment sleeps; woken, it gets another ten.
 async fn a_deployment_sleeps_and_is_woken() -> anyhow::Result<()> {
     let cluster = cluster_with_sleeper().await?;
-    let started = cluster.now();
-    let at = |cluster: &Cluster| {
-        cluster
-            .now()
-            .duration_since(started)
-            .map_or(0, |since| since.as_secs())
-    };
-
-    cluster.apply(&web(Duration::from_mins(10))).await?;
+    cluster.apply(&web_deployment()).await?;
     cluster
         .wait_for("deployment/web", "Available", Duration::from_secs(10))
         .await?;
-    println!(
-        "{:>5} s  Available, with {} pods",
-        at(&cluster),
-        pods(&cluster).await?
-    );
+    println!("the Deployment is Available");
 
-    tokio::time::sleep(Duration::from_mins(9)).await;
-    println!("{:>5} s  {} pods", at(&cluster), pods(&cluster).await?);
-    assert_eq!(pods(&cluster).await?, 3, "it sleeps too early");
+    assert_eq!(pods_after(&cluster, 9).await?, 3, "it sleeps too early");
+    assert_eq!(pods_after(&cluster, 2).await?, 0, "it does not sleep");
 
-    tokio::time::sleep(Duration::from_mins(2)).await;
-    println!("{:>5} s  {} pods", at(&cluster), pods(&cluster).await?);
-    assert_eq!(pods(&cluster).await?, 0, "it does not sleep");
+    // Scaling it up again gives it another ten minutes.
+    let api: Api<Deployment> = Api::default_namespaced(cluster.client());
+    let patch = Patch::Merge(json!({"spec": {"replicas": 5}}));
+    api.patch("web", &PatchParams::default(), &patch).await?;
+    println!("the Deployment is scaled up");
 
-    let deployments: Api<Deployment> = Api::default_namespaced(cluster.client());
-    let awake = Patch::Merge(json!({"spec": {"replicas": 5}}));
-    deployments
-        .patch("web", &PatchParams::default(), &awake)
-        .await?;
-    tokio::time::sleep(Duration::from_mins(9)).await;
-    println!(
-        "{:>5} s  woken nine minutes ago: {} pods",
-        at(&cluster),
-        pods(&cluster).await?
-    );
-    assert_eq!(pods(&cluster).await?, 5, "it does not wake");
-
-    tokio::time::sleep(Duration::from_mins(2)).await;
-    println!("{:>5} s  {} pods", at(&cluster), pods(&cluster).await?);
-    assert_eq!(pods(&cluster).await?, 0, "it does not sleep again");
+    assert_eq!(pods_after(&cluster, 9).await?, 5, "it does not wake");
+    assert_eq!(pods_after(&cluster, 2).await?, 0, "it does not sleep again");
     cluster.shutdown().await;
     Ok(())
 }
@@ -220,12 +193,13 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_deployment_that_is_never_available_is_left_alone() {
         let cluster = cluster_with_sleeper().await.unwrap();
-        let stuck = web(Duration::from_mins(10)).replace(
-            r#""image""#,
-            r#""resources":{"requests":{"cpu":"900"}},"image""#,
-        );
+
+        // No node has 900 CPUs, so the pods stay Pending.
+        let mut stuck = web_deployment();
+        let container = &mut stuck["spec"]["template"]["spec"]["containers"][0];
+        container["resources"] = json!({"requests": {"cpu": "900"}});
         cluster.apply(&stuck).await.unwrap();
-        tokio::time::sleep(Duration::from_hours(1)).await;
-        assert_eq!(pods(&cluster).await.unwrap(), 3);
+
+        assert_eq!(pods_after(&cluster, 60).await.unwrap(), 3);
     }
 }

@@ -1,8 +1,8 @@
-//! Tests minutes of real WebAssembly pods in moments: the service of `examples/web` under virtual
-//! time.
+//! Runs the WebAssembly service of `examples/web` under virtual time, where several minutes of a
+//! crash loop take seconds.
 //!
-//! `cargo run -p coracle-examples --example crash_loop_test` shows it; `cargo test -p
-//! coracle-examples` tests it.
+//! Test it with `cargo test -p coracle-examples`, or watch it with
+//! `cargo run -p coracle-examples --example crash_loop_test`.
 #![expect(clippy::print_stdout, reason = "an example prints what it does")]
 
 use std::time::{Duration, Instant};
@@ -18,80 +18,72 @@ const MANIFESTS: [&str; 3] = [
     include_str!("web/service.yaml"),
 ];
 
-/// How often each pod's container was restarted.
-async fn restarts(cluster: &Cluster) -> anyhow::Result<Vec<i32>> {
-    let pods: Api<Pod> = Api::default_namespaced(cluster.client());
-    let listed = pods
-        .list(&ListParams::default().labels("app=express-api"))
-        .await?;
-    let count = |pod: &Pod| {
-        pod.status
-            .as_ref()?
-            .container_statuses
-            .as_ref()?
-            .first()
-            .map(|status| status.restart_count)
-    };
-    Ok(listed
-        .iter()
-        .map(|pod| count(pod).unwrap_or_default())
-        .collect())
+const DEPLOYMENT: &str = "deployment/express-api-deployment";
+
+/// How often each pod's container has been restarted.
+async fn restart_counts(cluster: &Cluster) -> anyhow::Result<Vec<i32>> {
+    let api: Api<Pod> = Api::default_namespaced(cluster.client());
+    let selector = ListParams::default().labels("app=express-api");
+    let pods = api.list(&selector).await?;
+    Ok(pods.into_iter().map(restart_count).collect())
 }
 
-async fn with_password(cluster: &Cluster, password: &str) -> anyhow::Result<()> {
-    let config: Api<ConfigMap> = Api::default_namespaced(cluster.client());
+fn restart_count(pod: Pod) -> i32 {
+    let status = pod.status.unwrap_or_default();
+    let containers = status.container_statuses.unwrap_or_default();
+    containers.first().map_or(0, |first| first.restart_count)
+}
+
+async fn set_password(cluster: &Cluster, password: &str) -> anyhow::Result<()> {
+    let api: Api<ConfigMap> = Api::default_namespaced(cluster.client());
+    let params = PatchParams::default();
     let patch = Patch::Merge(json!({"data": {"DB_PASSWORD": password}}));
-    config
-        .patch("express-api-config", &PatchParams::default(), &patch)
-        .await?;
+    api.patch("express-api-config", &params, &patch).await?;
     Ok(())
 }
 
-/// With a wrong password the pods end at their start, and wait 10, 20, 40 and 80 seconds; with the
-/// right one they serve.
 async fn a_wrong_password_is_a_crash_loop_and_the_right_one_heals_it() -> anyhow::Result<()> {
     let mut builder = Cluster::builder()
         .clock(ClusterClock::Virtual)
         .nodes(1)
         .seed(1);
+    // Your program would add its own images, with `include_bytes!("guest.wasm")`.
     for (name, bytes) in coracle_cli::BUILTIN_IMAGES {
-        builder = builder.image(*name, *bytes); // your program's own: `include_bytes!("guest.wasm")`
+        builder = builder.image(*name, *bytes);
     }
     let cluster = builder.start().await?;
+
     for manifest in MANIFESTS {
-        cluster
-            .apply(&manifest.replace("DB_PASSWORD: correct-horse", "DB_PASSWORD: wrong"))
-            .await?;
+        let broken = manifest.replace("DB_PASSWORD: correct-horse", "DB_PASSWORD: wrong");
+        cluster.apply(&broken).await?;
     }
 
-    let mut seen = Vec::new();
+    // The four pods exit as soon as they start. The first restart is immediate, and the next ones
+    // back off for 10, 20, 40 and 80 seconds.
+    let mut expected = 0;
     for seconds in [5, 10, 20, 40, 80] {
         tokio::time::sleep(Duration::from_secs(seconds)).await;
-        let restarts = restarts(&cluster).await?;
+        expected += 1;
+        let restarts = restart_counts(&cluster).await?;
         println!("{seconds:>4} s later: {restarts:?} restarts");
-        seen.push(restarts);
+        assert_eq!(restarts, [expected; 4]);
     }
-    assert_eq!(seen, [1, 2, 3, 4, 5].map(|count| vec![count; 4]));
 
-    with_password(&cluster, "correct-horse").await?;
-    let started = cluster.now();
+    // The pods read the corrected password at their next restart.
+    set_password(&cluster, "correct-horse").await?;
+    let corrected_at = cluster.now();
     cluster
-        .wait_for(
-            "deployment/express-api-deployment",
-            "Available",
-            Duration::from_mins(5),
-        )
+        .wait_for(DEPLOYMENT, "Available", Duration::from_mins(5))
         .await?;
-    println!(
-        "healed: Available after {:.0?}, when the last wait was over",
-        cluster.now().duration_since(started)?
-    );
+    let waited = cluster.now().duration_since(corrected_at)?;
+    println!("Available after {waited:.0?}, when the last back-off was over");
 
-    let request = http::Request::get("/api/v1/namespaces/default/services/express-api:80/proxy/")
-        .body(Vec::new())?;
+    let path = "/api/v1/namespaces/default/services/express-api:80/proxy/";
+    let request = http::Request::get(path).body(Vec::new())?;
     let answer = cluster.client().request_text(request).await?;
     println!("GET express-api: {}", answer.trim());
     assert!(answer.starts_with("Hello from express-api"), "{answer}");
+
     cluster.shutdown().await;
     Ok(())
 }

@@ -11,15 +11,10 @@ use kube::api::{Api, DeleteParams, ObjectMeta, Patch, PatchParams, PostParams};
 use kube::core::NamespaceResourceScope;
 use kube::runtime::WatchStreamExt as _;
 use kube::runtime::controller::{Action, Controller};
-use kube::runtime::finalizer::{
-    Event, finalizer, {self},
-};
-use kube::runtime::reflector::{
-    Store, {self},
-};
-use kube::runtime::watcher::{
-    Config, watcher, {self},
-};
+use kube::runtime::finalizer::{self, Event, finalizer};
+use kube::runtime::reflector::store::Writer;
+use kube::runtime::reflector::{self, Store};
+use kube::runtime::watcher::{self, Config, watcher};
 use kube::{Client, CustomResource, KubeSchema, Resource, ResourceExt as _};
 use schemars::JsonSchema;
 use serde::de::DeserializeOwned;
@@ -79,50 +74,62 @@ pub(crate) async fn run(client: Client) {
     run_with(client, None).await;
 }
 
-/// The same with a planted bug.
+/// Like [`run`], but with one of the planted bugs.
 pub(crate) async fn run_with(client: Client, bug: Option<Bug>) {
-    let (secrets, writer) = reflector::store();
+    let (secrets, secrets_writer) = reflector::store();
     let operator = Arc::new(Operator {
         client: client.clone(),
         bug,
         secrets,
     });
-    let controller = Controller::new(
-        Api::<Website>::all(client.clone()),
-        Config {
-            page_size: None,
-            ..Config::default().any_semantic()
-        },
-    )
-    .owns(Api::<Deployment>::all(client.clone()), Config::default())
-    .run(
-        reconcile,
-        |_, _, _| Action::requeue(RETRY),
-        Arc::clone(&operator),
-    )
-    .for_each(async |_| ());
-    let planted = async {
-        if bug == Some(Bug::TrustsCachedSecrets) {
-            watcher(Api::all(client), Config::default())
-                .default_backoff()
-                .reflect(writer)
-                .for_each(async |_| ())
-                .await;
-        } else if bug == Some(Bug::WaitsForDeleteEvent) {
-            let mut events = watcher(Api::<Website>::all(client), Config::default())
-                .default_backoff()
-                .boxed();
-            while let Some(event) = events.next().await {
-                let Ok(watcher::Event::Delete(website)) = event else {
-                    continue;
-                };
-                while operator.clean_up(&website).await.is_err() {
-                    tokio::time::sleep(RETRY).await;
-                }
-            }
+
+    let websites = Api::<Website>::all(client.clone());
+    let deployments = Api::<Deployment>::all(client.clone());
+    // Like client-go's informers, this watcher accepts a list of any age.
+    let any_version = Config {
+        page_size: None,
+        ..Config::default().any_semantic()
+    };
+    let controller = Controller::new(websites, any_version)
+        .owns(deployments, Config::default())
+        .run(reconcile, retry_later, Arc::clone(&operator))
+        .for_each(async |_| ());
+
+    // Two of the bugs need a watch of their own.
+    let extra_watch = async {
+        match bug {
+            Some(Bug::TrustsCachedSecrets) => cache_secrets(client, secrets_writer).await,
+            Some(Bug::WaitsForDeleteEvent) => clean_up_after_deletions(&operator).await,
+            _ => {}
         }
     };
-    futures_util::future::join(controller, planted).await;
+    futures_util::future::join(controller, extra_watch).await;
+}
+
+async fn cache_secrets(client: Client, writer: Writer<Secret>) {
+    watcher(Api::all(client), Config::default())
+        .default_backoff()
+        .reflect(writer)
+        .for_each(async |_| ())
+        .await;
+}
+
+async fn clean_up_after_deletions(operator: &Operator) {
+    let websites = Api::<Website>::all(operator.client.clone());
+    let events = watcher(websites, Config::default());
+    let mut events = events.default_backoff().boxed();
+    while let Some(event) = events.next().await {
+        let Ok(watcher::Event::Delete(website)) = event else {
+            continue;
+        };
+        while operator.clean_up(&website).await.is_err() {
+            tokio::time::sleep(RETRY).await;
+        }
+    }
+}
+
+fn retry_later(_: Arc<Website>, _: &finalizer::Error<kube::Error>, _: Arc<Operator>) -> Action {
+    Action::requeue(RETRY)
 }
 
 async fn reconcile(
@@ -133,11 +140,8 @@ async fn reconcile(
     // A cache that lists with any resourceVersion may go back in time, and not every write can be
     // undone.
     if !operator.has(Bug::TrustsCachedWebsite) {
-        match websites
-            .get_opt(&website.name_any())
-            .await
-            .map_err(finalizer::Error::ApplyFailed)?
-        {
+        let current = websites.get_opt(&website.name_any()).await;
+        match current.map_err(finalizer::Error::ApplyFailed)? {
             Some(current) => website = Arc::new(current),
             None => return Ok(Action::await_change()),
         }
@@ -166,49 +170,66 @@ impl Operator {
         &self,
         website: &Website,
     ) -> Api<K> {
-        Api::namespaced(
-            self.client.clone(),
-            &website.namespace().unwrap_or_default(),
-        )
+        let namespace = website.namespace().unwrap_or_default();
+        Api::namespaced(self.client.clone(), &namespace)
     }
 
     async fn apply(&self, website: &Website) -> kube::Result<()> {
-        let name = website.name_any();
-        let owners = [website.controller_owner_ref(&())];
-        self.publish(website, json!({&website.spec.host: name}))
-            .await?;
-        if self.create_key(website).await? || !self.has(Bug::TakesKeyForService) {
-            let spec = json!({"selector": {"website": name}, "ports": [{"port": 80}]});
-            self.write::<Service>(website, json!({"ownerReferences": owners}), spec)
-                .await?;
+        let hosts = json!({&website.spec.host: website.name_any()});
+        self.publish(website, hosts).await?;
+
+        let key_is_new = self.create_key(website).await?;
+        if key_is_new || !self.has(Bug::TakesKeyForService) {
+            self.apply_service(website).await?;
         }
+
         if website.spec.cache {
-            let spec = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
-            self.write::<PersistentVolumeClaim>(website, json!({}), spec)
-                .await?;
+            self.apply_claim(website).await?;
         } else {
             self.delete_claim(website).await?;
         }
+
+        let deployment = self.apply_deployment(website).await?;
+        self.update_status(website, deployment).await
+    }
+
+    async fn apply_service(&self, website: &Website) -> kube::Result<Service> {
+        let spec = json!({
+            "selector": {"website": website.name_any()},
+            "ports": [{"port": 80}],
+        });
+        self.write(website, owned_by(website), spec).await
+    }
+
+    async fn apply_claim(&self, website: &Website) -> kube::Result<PersistentVolumeClaim> {
+        let spec = json!({
+            "accessModes": ["ReadWriteOnce"],
+            "resources": {"requests": {"storage": "1Gi"}},
+        });
+        self.write(website, ObjectMeta::default(), spec).await
+    }
+
+    async fn apply_deployment(&self, website: &Website) -> kube::Result<Deployment> {
+        let labels = json!({"website": website.name_any()});
         let spec = json!({
             "replicas": website.spec.replicas,
-            "selector": {"matchLabels": {"website": name}},
+            "selector": {"matchLabels": labels},
             "template": {
-                "metadata": {"labels": {"website": name}},
+                "metadata": {"labels": labels},
                 "spec": {"containers": [{"name": "web", "image": "example.com/web:1"}]},
             },
         });
-        let deployment = self
-            .write::<Deployment>(website, json!({"ownerReferences": owners}), spec)
-            .await?;
-        let ready = deployment
-            .status
-            .and_then(|status| status.ready_replicas)
-            .unwrap_or(0);
-        let status = Patch::Merge(json!({"status": WebsiteStatus { ready }}));
+        self.write(website, owned_by(website), spec).await
+    }
+
+    async fn update_status(&self, website: &Website, deployment: Deployment) -> kube::Result<()> {
+        let deployment_status = deployment.status.unwrap_or_default();
+        let ready = deployment_status.ready_replicas.unwrap_or(0);
+        let patch = Patch::Merge(json!({"status": WebsiteStatus { ready }}));
         self.api::<Website>(website)
-            .patch_status(&name, &PatchParams::default(), &status)
-            .await
-            .map(drop)
+            .patch_status(&website.name_any(), &PatchParams::default(), &patch)
+            .await?;
+        Ok(())
     }
 
     /// Removes what no garbage collector removes: the claim, which has no owner, and the entry in
@@ -228,48 +249,52 @@ impl Operator {
 
     /// Sets a website's entries in a ConfigMap that all websites share.
     async fn publish(&self, website: &Website, entries: Value) -> kube::Result<()> {
-        let hosts = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "hosts"}, "data": entries});
-        let manager = PatchParams::apply(&website.uid().unwrap_or_default());
-        Api::<ConfigMap>::default_namespaced(self.client.clone())
-            .patch("hosts", &manager, &Patch::Apply(hosts))
-            .await
-            .map(drop)
+        let hosts = Patch::Apply(json!({
+            "apiVersion": "v1",
+            "kind": "ConfigMap",
+            "metadata": {"name": "hosts"},
+            "data": entries,
+        }));
+        // Each website is a field manager of its own, so it replaces only its own entries.
+        let params = PatchParams::apply(&website.uid().unwrap_or_default());
+        let config_maps = Api::<ConfigMap>::default_namespaced(self.client.clone());
+        config_maps.patch("hosts", &params, &hosts).await?;
+        Ok(())
     }
 
     /// Creates the Secret with the key of a website's sessions, and returns whether it was missing.
     async fn create_key(&self, website: &Website) -> kube::Result<bool> {
         let name = format!("{}-key", website.name_any());
         let secrets = self.api::<Secret>(website);
-        let mut metadata = ObjectMeta {
-            owner_references: Some(website.controller_owner_ref(&()).into_iter().collect()),
-            ..ObjectMeta::default()
-        };
+        let mut metadata = owned_by(website);
         let exists = if self.has(Bug::TrustsCachedSecrets) {
             metadata.generate_name = Some(format!("{name}-"));
-            self.secrets.wait_until_ready().await.is_ok()
-                && self
-                    .secrets
-                    .find(|key| key.name_any().starts_with(&name))
-                    .is_some()
+            self.is_key_cached(&name).await
         } else {
             metadata.name = Some(name.clone());
             secrets.get_opt(&name).await?.is_some()
         };
-        if !exists {
-            // The uid stands for a random key.
-            let string_data = Some([("key".to_owned(), website.uid().unwrap_or_default())].into());
-            secrets
-                .create(
-                    &PostParams::default(),
-                    &Secret {
-                        metadata,
-                        string_data,
-                        ..Secret::default()
-                    },
-                )
-                .await?;
+        if exists {
+            return Ok(false);
         }
-        Ok(!exists)
+
+        // A real operator would generate a random key.
+        let key = website.uid().unwrap_or_default();
+        let secret = Secret {
+            metadata,
+            string_data: Some([("key".to_owned(), key)].into()),
+            ..Secret::default()
+        };
+        secrets.create(&PostParams::default(), &secret).await?;
+        Ok(true)
+    }
+
+    async fn is_key_cached(&self, prefix: &str) -> bool {
+        if self.secrets.wait_until_ready().await.is_err() {
+            return false;
+        }
+        let key = self.secrets.find(|key| key.name_any().starts_with(prefix));
+        key.is_some()
     }
 
     async fn delete_claim(&self, website: &Website) -> kube::Result<()> {
@@ -281,22 +306,37 @@ impl Operator {
         Ok(())
     }
 
-    /// Applies the object of a kind that has the website's name.
-    async fn write<K>(&self, website: &Website, mut metadata: Value, spec: Value) -> kube::Result<K>
+    /// Applies an object of the kind `K` under the website's name.
+    async fn write<K>(
+        &self,
+        website: &Website,
+        mut metadata: ObjectMeta,
+        spec: Value,
+    ) -> kube::Result<K>
     where
         K: Resource<DynamicType = (), Scope = NamespaceResourceScope>
             + Clone
             + DeserializeOwned
             + std::fmt::Debug,
     {
-        metadata["name"] = website.name_any().into();
-        let object = json!({"apiVersion": K::api_version(&()), "kind": K::kind(&()), "metadata": metadata, "spec": spec});
-        self.api(website)
-            .patch(
-                &website.name_any(),
-                &PatchParams::apply("website-operator"),
-                &Patch::Apply(object),
-            )
-            .await
+        let name = website.name_any();
+        metadata.name = Some(name.clone());
+        let object = Patch::Apply(json!({
+            "apiVersion": K::api_version(&()),
+            "kind": K::kind(&()),
+            "metadata": metadata,
+            "spec": spec,
+        }));
+        let params = PatchParams::apply("website-operator");
+        self.api(website).patch(&name, &params, &object).await
+    }
+}
+
+/// The metadata of an object that the garbage collector deletes together with its website.
+fn owned_by(website: &Website) -> ObjectMeta {
+    let owner = website.controller_owner_ref(&());
+    ObjectMeta {
+        owner_references: owner.map(|owner| vec![owner]),
+        ..ObjectMeta::default()
     }
 }

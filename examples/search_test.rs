@@ -1,8 +1,8 @@
 //! The search finds each of six bugs that are planted in `operator.rs`, and none in the correct
 //! operator.
 //!
-//! `cargo test -p coracle-examples` tests it, `cargo run -p coracle-examples --example search_test`
-//! prints the reports.
+//! Test it with `cargo test -p coracle-examples`, or print the reports with
+//! `cargo run -p coracle-examples --example search_test`.
 #![expect(clippy::print_stdout, reason = "an example prints what it does")]
 
 use std::time::Instant;
@@ -14,50 +14,65 @@ use self::operator::{Bug, Website, WebsiteSpec};
 
 mod operator;
 
-/// The life of a website that has a cache for a while.
+/// The ConfigMap in which the operator publishes the host names of all websites.
+const HOSTS: &str = "
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: hosts
+";
+
+/// Searches the life of a website that has a cache for a while.
 fn search(bug: Option<Bug>) -> Search {
-    let shop = |cache| {
-        Website::new(
-            "shop",
-            WebsiteSpec {
-                host: "shop.example.com".into(),
-                replicas: 1,
-                cache,
-            },
-        )
+    let spec = WebsiteSpec {
+        host: "shop.example.com".into(),
+        replicas: 1,
+        cache: false,
     };
+    let shop = Website::new("shop", spec);
+    let mut shop_with_cache = shop.clone();
+    shop_with_cache.spec.cache = true;
+
     let cluster = Cluster::builder().fake_nodes(1).crd(Website::crd());
     let search = match bug {
         None => Search::new(cluster, operator::run),
-        bug => Search::new(cluster, move |client| operator::run_with(client, bug)),
-    };
-    let is_ready = |site: &Website| {
-        site.status
-            .as_ref()
-            .is_some_and(|status| status.ready == site.spec.replicas)
+        Some(_) => Search::new(cluster, move |client| operator::run_with(client, bug)),
     };
     search
-        .apply("{apiVersion: v1, kind: ConfigMap, metadata: {name: hosts}}")
-        .apply(&shop(false))
-        .apply(&shop(true))
-        .apply(&shop(false))
-        .delete(&shop(false))
-        .invariant("every website is ready", move |objects| {
+        .apply(HOSTS)
+        .apply(&shop)
+        .apply(&shop_with_cache)
+        .apply(&shop)
+        .delete(&shop)
+        .invariant("every website is ready", |objects| {
             objects.list().iter().all(is_ready)
         })
 }
 
+fn is_ready(website: &Website) -> bool {
+    let ready = website.status.as_ref().map(|status| status.ready);
+    ready == Some(website.spec.replicas)
+}
+
+fn has_flag(flag: &str) -> bool {
+    std::env::args().any(|argument| argument == flag)
+}
+
 fn main() -> Result<(), coracle::SearchFailure> {
-    let began = Instant::now();
-    let has = |flag| std::env::args().any(|argument| argument == flag);
-    let summary = search(None).threads(has("--one-thread").into()).run()?;
-    println!(
-        "The correct operator, in {:.3} s: {summary}",
-        began.elapsed().as_secs_f32()
-    );
-    if has("--correct") {
+    let mut correct = search(None);
+    if !has_flag("--one-thread") {
+        // Zero stands for one thread per CPU.
+        correct = correct.threads(0);
+    }
+
+    let started = Instant::now();
+    let summary = correct.run()?;
+    let seconds = started.elapsed().as_secs_f32();
+    println!("The correct operator, in {seconds:.3} s: {summary}");
+    if has_flag("--correct") {
         return Ok(());
     }
+
     for bug in [
         Bug::TrustsCachedSecrets,
         Bug::TrustsCachedWebsite,
@@ -66,12 +81,11 @@ fn main() -> Result<(), coracle::SearchFailure> {
         Bug::WaitsForDeleteEvent,
         Bug::ExpectsEverySpec,
     ] {
-        println!(
-            "\n# {bug:?}\n\n{}",
-            search(Some(bug))
-                .run()
-                .map_or_else(|found| found.to_string(), |none| none.to_string())
-        );
+        println!("\n# {bug:?}\n");
+        match search(Some(bug)).run() {
+            Ok(summary) => println!("{summary}"),
+            Err(report) => println!("{report}"),
+        }
     }
     Ok(())
 }
@@ -82,25 +96,22 @@ mod tests {
 
     use super::*;
 
-    /// The search names this one fault and this one problem.
+    /// Asserts that the search reports exactly this fault and this problem.
     #[track_caller]
     fn finds(bug: Bug, effect: Effect, problem: &str) {
         let failure = search(Some(bug)).run().unwrap_err();
         let effects: Vec<_> = failure.plan().iter().map(coracle::Fault::effect).collect();
-        assert!(
-            effects == [effect]
-                && matches!(failure.problems(), [only] if only.starts_with(problem)),
-            "{failure}"
-        );
+        assert_eq!(effects, [effect], "{failure}");
+        assert_eq!(failure.problems().len(), 1, "{failure}");
+        assert!(failure.problems()[0].starts_with(problem), "{failure}");
     }
 
     #[test]
     fn the_correct_operator_survives_every_fault_and_some_pairs() {
         let summary = search(None).pairs(10).threads(0).run().unwrap();
-        assert!(
-            summary.runs > summary.writes + 2 * summary.events && summary.void == 0,
-            "{summary}"
-        );
+        let single_faults = summary.writes + 2 * summary.events;
+        assert!(summary.runs > single_faults, "{summary}");
+        assert_eq!(summary.void, 0, "{summary}");
     }
 
     #[test]

@@ -1,16 +1,16 @@
-//! The crate of `docs/guides/testing.md` after its bug is mended. `tests/guide.sh` follows the
-//! guide outside the workspace, bug included.
+//! The crate of `docs/guides/testing.md`, with its bug fixed. `scripts/testing-guide.sh` follows
+//! the guide outside the workspace, bug included.
 #![expect(missing_docs, reason = "the guide shows only the code")]
 
 extern crate self as databases;
 
-#[rustfmt::skip]
 mod cluster;
-#[rustfmt::skip]
 #[path = "lib.rs"]
 mod operator;
-#[rustfmt::skip]
-#[expect(clippy::print_stdout, reason = "the test prints the size of its search")]
+#[expect(
+    clippy::print_stdout,
+    reason = "the test prints the size of its search"
+)]
 mod search;
 
 pub use operator::*;
@@ -28,10 +28,10 @@ fn the_guide_has_these_files_word_for_word() {
             .filter(|line| !line.starts_with(other));
         lines.flat_map(|line| [&line[1..], "\n"]).collect()
     };
-    let mended: Vec<_> = blocks("rust\n")
+    let fixed: Vec<_> = blocks("rust\n")
         .map(|block| block.replace(&side('+'), &side('-')))
         .collect();
-    let (files, rest) = mended.split_at(2);
+    let (files, rest) = fixed.split_at(2);
     assert_eq!(files, [include_str!("lib.rs"), include_str!("search.rs")]);
     assert_eq!(rest.join("\n"), include_str!("cluster.rs"));
 }

@@ -1,16 +1,14 @@
 //! A shop whose pricing rules are WebAssembly components. `docs/guides/embedding.md` builds it from
-//! an empty folder.
+//! an empty directory.
 //!
 //! `PUT /rules/NAME` installs or updates a rule, and `GET /quote/NAME/SKU/COUNT` asks it for a
 //! price.
 
-#![expect(
-    clippy::print_stdout,
-    missing_docs,
-    reason = "a program with generated bindings"
-)]
+#![expect(clippy::print_stdout, reason = "an example prints what it does")]
+#![expect(missing_docs, reason = "the bindings are generated")]
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,8 +19,11 @@ use axum::http::StatusCode;
 use axum::routing::{get, put};
 use coracle::component::{CallErrorKind, Caller, HasCaller, Interface};
 use coracle::{Cluster, Condition};
-use serde_json::json;
+use serde::Deserialize;
+use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
+use tokio::net::TcpListener;
+use tokio::task::block_in_place;
 
 coracle::wasmtime::component::bindgen!({
     path: "../examples/shop/shop.wit",
@@ -31,44 +32,82 @@ coracle::wasmtime::component::bindgen!({
     wasmtime_crate: coracle::wasmtime,
 });
 
-/// The pieces and the list price of each article. A real shop would hold a pool of database
-/// connections here.
+struct Article {
+    count: u32,
+    price_cents: u32,
+}
+
+/// The articles by SKU. A real shop would hold a pool of database connections here.
 #[derive(Clone)]
-struct Stock(Arc<BTreeMap<&'static str, (u32, u32)>>);
+struct Stock {
+    articles: Arc<BTreeMap<&'static str, Article>>,
+}
 
-impl acme::shop::stock::Host for Caller<'_, Stock> {
-    async fn count(&mut self, sku: String) -> u32 {
-        self.state
-            .0
-            .get(sku.as_str())
-            .map_or(0, |article| article.0)
-    }
-
-    async fn list_price(&mut self, sku: String) -> Option<u32> {
-        self.state.0.get(sku.as_str()).map(|article| article.1)
+impl Stock {
+    fn sample() -> Self {
+        let pencil = Article {
+            count: 40,
+            price_cents: 150,
+        };
+        let notebook = Article {
+            count: 3,
+            price_cents: 900,
+        };
+        let articles = Arc::new(BTreeMap::from([("A7", pencil), ("B2", notebook)]));
+        Self { articles }
     }
 }
 
-/// Only the pods of the ServiceAccount `rule` may read the stock.
+impl acme::shop::stock::Host for Caller<'_, Stock> {
+    async fn count(&mut self, sku: String) -> u32 {
+        let article = self.state.articles.get(sku.as_str());
+        article.map_or(0, |article| article.count)
+    }
+
+    async fn list_price(&mut self, sku: String) -> Option<u32> {
+        let article = self.state.articles.get(sku.as_str())?;
+        Some(article.price_cents)
+    }
+}
+
+/// Only pods with the ServiceAccount `rule` may read the stock.
 const GRANT: &str = "
-{apiVersion: v1, kind: ServiceAccount, metadata: {name: rule}}
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: rule
 ---
-{apiVersion: rbac.authorization.k8s.io/v1, kind: Role, metadata: {name: stock},
- rules: [{apiGroups: [coracle.dev], resources: [interfaces], verbs: [use], resourceNames: ['acme:shop/stock']}]}
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: stock
+rules:
+- apiGroups: [coracle.dev]
+  resources: [interfaces]
+  resourceNames: ['acme:shop/stock']
+  verbs: [use]
 ---
-{apiVersion: rbac.authorization.k8s.io/v1, kind: RoleBinding, metadata: {name: stock},
- roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: stock}, subjects: [{kind: ServiceAccount, name: rule}]}";
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: stock
+roleRef:
+  apiGroup: rbac.authorization.k8s.io
+  kind: Role
+  name: stock
+subjects:
+- kind: ServiceAccount
+  name: rule
+";
+
+const MAX_UPLOAD_BYTES: usize = 64 * 1024 * 1024;
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
-    let stock = Stock(Arc::new(BTreeMap::from([
-        ("A7", (40, 150)),
-        ("B2", (3, 900)),
-    ])));
-    let add_to_linker = acme::shop::stock::add_to_linker::<_, HasCaller<Stock>>;
+    let stock = Stock::sample();
     let interface = Interface::new(
         ["acme:shop/stock@1.0.0"],
-        add_to_linker,
+        acme::shop::stock::add_to_linker::<_, HasCaller<Stock>>,
         move |_container| stock.clone(),
     );
     let cluster = Cluster::builder()
@@ -80,68 +119,130 @@ async fn main() -> anyhow::Result<()> {
 
     let routes = Router::new()
         .route("/rules/{name}", put(install))
-        .route("/quote/{name}/{sku}/{count}", get(quote));
-    let routes = routes
-        .layer(DefaultBodyLimit::max(64 << 20))
+        .route("/quote/{name}/{sku}/{count}", get(quote))
+        .layer(DefaultBodyLimit::max(MAX_UPLOAD_BYTES))
         .with_state(Arc::new(cluster));
-    let address = std::env::args()
-        .nth(1)
-        .unwrap_or_else(|| "127.0.0.1:3000".into());
-    let listener = tokio::net::TcpListener::bind(address).await?;
+
+    let argument = std::env::args().nth(1);
+    let address = argument.as_deref().unwrap_or("127.0.0.1:3000");
+    let listener = TcpListener::bind(address).await?;
     println!("The shop is open at http://{}", listener.local_addr()?);
-    Ok(axum::serve(listener, routes).await?)
+    axum::serve(listener, routes).await?;
+    Ok(())
 }
 
-type Shop = State<Arc<Cluster>>;
-type Answer = Result<String, (StatusCode, String)>;
+/// axum turns this pair into a response with that status and body.
+type HttpError = (StatusCode, String);
 
-/// Runs three replicas of a component. An earlier version answers until the new one is ready.
-async fn install(State(cluster): Shop, Path(name): Path<String>, component: Bytes) -> Answer {
-    let refused = |error: coracle::Error| (StatusCode::BAD_REQUEST, format!("{error}\n"));
-    // Only a new image name starts new pods. A counter would repeat its names after a restart, and
-    // in another process.
+fn http_error(status: StatusCode, message: impl Display) -> HttpError {
+    (status, format!("{message}\n"))
+}
+
+fn bad_request(error: impl Display) -> HttpError {
+    http_error(StatusCode::BAD_REQUEST, error)
+}
+
+/// Installs or updates a rule. The previous version keeps serving until the new one is ready.
+async fn install(
+    State(cluster): State<Arc<Cluster>>,
+    Path(name): Path<String>,
+    component: Bytes,
+) -> Result<String, HttpError> {
+    // A Deployment rolls out only when its image name changes, so the tag is a hash of the
+    // component. A counter would repeat its names after a restart, or in another process.
     let image = format!("rules/{name}:{:x}", Sha256::digest(&component));
-    tokio::task::block_in_place(|| cluster.add_image(&image, &component)).map_err(refused)?;
-    let labels = json!({"rule": name});
-    let annotations =
-        json!({"coracle.dev/call-instances": "pooled", "coracle.dev/call-timeout": "2s"});
-    let container = json!({"name": "rule", "image": image, "resources": {"requests": {"cpu": "10m"}, "limits": {"memory": "128Mi"}}});
-    let template = json!({"metadata": {"labels": labels, "annotations": annotations},
-        "spec": {"serviceAccountName": "rule", "containers": [container]}});
-    let objects = json!({"apiVersion": "v1", "kind": "List", "items": [
-        {"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": name},
-         "spec": {"replicas": 3, "selector": {"matchLabels": labels}, "template": template}},
-        {"apiVersion": "v1", "kind": "Service", "metadata": {"name": name}, "spec": {"clusterIP": "None", "selector": labels}},
-    ]});
-    cluster.apply(&objects).await.map_err(refused)?;
+    block_in_place(|| cluster.add_image(&image, &component)).map_err(bad_request)?;
+
+    let objects = json!({
+        "apiVersion": "v1",
+        "kind": "List",
+        "items": [deployment(&name, &image), service(&name)],
+    });
+    cluster.apply(&objects).await.map_err(bad_request)?;
+
+    let target = format!("deployment/{name}");
     cluster
-        .wait_for(
-            &format!("deployment/{name}"),
-            Condition::RolledOut,
-            Duration::from_mins(10),
-        )
+        .wait_for(&target, Condition::RolledOut, Duration::from_mins(10))
         .await
-        .map_err(refused)?;
+        .map_err(bad_request)?;
     Ok(format!("{image} answers\n"))
 }
 
-async fn quote(
-    State(cluster): Shop,
-    Path((name, sku, count)): Path<(String, String, u32)>,
-) -> Answer {
-    let rule = cluster.component(&format!("default/service/{name}"));
-    let rule = rule.map_err(|error| (StatusCode::BAD_REQUEST, format!("{error}\n")))?;
-    let call = rule.call(async move |mut store, instance| {
-        Rule::new(&mut store, &instance)?
-            .call_quote(&mut store, &sku, count)
-            .await
+fn deployment(name: &str, image: &str) -> Value {
+    let container = json!({
+        "name": "rule",
+        "image": image,
+        "resources": {
+            "requests": {"cpu": "10m"},
+            "limits": {"memory": "128Mi"},
+        },
     });
-    match call.await {
-        Ok(Ok(offer)) => Ok(format!("{} cents: {}\n", offer.cents, offer.reason)),
-        Ok(Err(refusal)) => Err((StatusCode::CONFLICT, format!("{refusal}\n"))),
-        Err(error) if error.kind() == CallErrorKind::NotFound => {
-            Err((StatusCode::NOT_FOUND, format!("{error}\n")))
-        }
-        Err(error) => Err((StatusCode::BAD_GATEWAY, format!("{error}\n"))),
+    let template = json!({
+        "metadata": {
+            "labels": {"rule": name},
+            "annotations": {
+                "coracle.dev/call-instances": "pooled",
+                "coracle.dev/call-timeout": "2s",
+            },
+        },
+        "spec": {
+            "serviceAccountName": "rule",
+            "containers": [container],
+        },
+    });
+    json!({
+        "apiVersion": "apps/v1",
+        "kind": "Deployment",
+        "metadata": {"name": name},
+        "spec": {
+            "replicas": 3,
+            "selector": {"matchLabels": {"rule": name}},
+            "template": template,
+        },
+    })
+}
+
+fn service(name: &str) -> Value {
+    json!({
+        "apiVersion": "v1",
+        "kind": "Service",
+        "metadata": {"name": name},
+        "spec": {
+            "clusterIP": "None",
+            "selector": {"rule": name},
+        },
+    })
+}
+
+/// The parameters in the path of a request for a quote.
+#[derive(Deserialize)]
+struct QuoteRequest {
+    name: String,
+    sku: String,
+    count: u32,
+}
+
+/// Asks one of a rule's pods for a price.
+async fn quote(
+    State(cluster): State<Arc<Cluster>>,
+    Path(request): Path<QuoteRequest>,
+) -> Result<String, HttpError> {
+    let QuoteRequest { name, sku, count } = request;
+    let target = format!("default/service/{name}");
+    let component = cluster.component(&target).map_err(bad_request)?;
+
+    let call = component.call(async move |mut store, instance| {
+        let rule = Rule::new(&mut store, &instance)?;
+        rule.call_quote(&mut store, &sku, count).await
+    });
+
+    // The outer result tells whether the call worked. The inner one is the rule's own answer.
+    let answer = call.await.map_err(|error| match error.kind() {
+        CallErrorKind::NotFound => http_error(StatusCode::NOT_FOUND, error),
+        _ => http_error(StatusCode::BAD_GATEWAY, error),
+    })?;
+    match answer {
+        Ok(offer) => Ok(format!("{} cents: {}\n", offer.cents, offer.reason)),
+        Err(refusal) => Err(http_error(StatusCode::CONFLICT, refusal)),
     }
 }

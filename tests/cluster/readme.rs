@@ -1,9 +1,7 @@
 //! The README's samples for embedding. Each is a file here, so it compiles and runs.
 
-#[rustfmt::skip]
 #[expect(clippy::print_stdout, reason = "the sample prints its result")]
 mod program;
-#[rustfmt::skip]
 mod test;
 
 #[test]

@@ -9,17 +9,21 @@ export!(Bulk);
 
 impl Guest for Bulk {
     fn quote(sku: String, count: u32) -> Result<Offer, String> {
-        let price = stock::list_price(&sku)
-            .filter(|_| count <= stock::count(&sku))
-            .ok_or("not in stock")?;
-        let (percent, reason) = if count >= 10 {
-            (90, "bulk discount")
-        } else {
-            (100, "list price")
-        };
+        let price = stock::list_price(&sku).ok_or("not in stock")?;
+        if count > stock::count(&sku) {
+            return Err("not in stock".into());
+        }
+
+        let total = u64::from(price) * u64::from(count);
+        if count >= 10 {
+            return Ok(Offer {
+                cents: total * 90 / 100,
+                reason: "bulk discount".into(),
+            });
+        }
         Ok(Offer {
-            cents: u64::from(price) * u64::from(count) * percent / 100,
-            reason: reason.into(),
+            cents: total,
+            reason: "list price".into(),
         })
     }
 }

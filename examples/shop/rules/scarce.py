@@ -6,8 +6,12 @@ from wit_world.imports import stock
 
 class WitWorld(wit_world.WitWorld):
     def quote(self, sku, count):
-        price, left = stock.list_price(sku), stock.count(sku) - count
+        price = stock.list_price(sku)
+        left = stock.count(sku) - count
         if price is None or left < 0:
             raise Err("not in stock")
-        percent, reason = (120, "last pieces") if left < 5 else (100, "plenty left")
-        return wit_world.Offer(price * count * percent // 100, reason)
+
+        total = price * count
+        if left < 5:
+            return wit_world.Offer(total * 120 // 100, "last pieces")
+        return wit_world.Offer(total, "plenty left")

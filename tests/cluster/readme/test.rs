@@ -1,61 +1,48 @@
 //! The README's test.
-use futures_util::TryStreamExt as _;
-use k8s_openapi::api::core::v1::{Namespace, Secret, ServiceAccount};
-use kube::api::{Api, ObjectMeta, PostParams};
-use kube::runtime::watcher::Config;
-use kube::runtime::{WatchStreamExt as _, watcher};
 
+use coracle::{Cluster, Search};
+use futures_util::TryStreamExt;
+use k8s_openapi::api::core::v1::{Namespace, Secret, ServiceAccount};
+use kube::api::{Api, PostParams, ResourceExt};
+use kube::runtime::{WatchStreamExt, watcher};
+
+/// Gives each team a Secret and a ServiceAccount.
 async fn controller(client: kube::Client) -> Result<(), Box<dyn std::error::Error>> {
-    // gives each team a key and an account
-    let keys = Api::default_namespaced(client.clone());
-    let accounts = Api::default_namespaced(client.clone());
-    let post = PostParams::default();
-    let mut teams = Box::pin(
-        watcher(
-            Api::<Namespace>::all(client),
-            Config::default().labels("team"),
-        )
-        .applied_objects(),
-    );
-    loop {
-        let metadata = ObjectMeta {
-            name: teams.try_next().await?.and_then(|team| team.metadata.name),
-            ..Default::default()
-        };
-        if keys
-            .create(
-                &post,
-                &Secret {
-                    metadata: metadata.clone(),
-                    ..Default::default()
-                },
-            )
-            .await
-            .is_err()
-        {
-            continue;
-        } // done before
-        accounts
-            .create(
-                &post,
-                &ServiceAccount {
-                    metadata,
-                    ..Default::default()
-                },
-            )
-            .await?;
+    let secrets = Api::<Secret>::default_namespaced(client.clone());
+    let accounts = Api::<ServiceAccount>::default_namespaced(client.clone());
+    let only_teams = watcher::Config::default().labels("team");
+    let events = watcher(Api::<Namespace>::all(client), only_teams);
+
+    let mut teams = Box::pin(events.applied_objects());
+    while let Some(team) = teams.try_next().await? {
+        let mut secret = Secret::default();
+        secret.metadata.name = Some(team.name_any());
+        let created = secrets.create(&PostParams::default(), &secret).await;
+        if created.is_err() {
+            continue; // The bug: this assumes that the ServiceAccount exists too.
+        }
+
+        let mut account = ServiceAccount::default();
+        account.metadata.name = Some(team.name_any());
+        accounts.create(&PostParams::default(), &account).await?;
     }
+    Ok(())
 }
+
+const TEAM: &str = "
+apiVersion: v1
+kind: Namespace
+metadata:
+  name: red
+  labels:
+    team: red
+";
+
 #[test]
 fn the_search_finds_the_bug() {
-    let team = "{apiVersion: v1, kind: Namespace, metadata: {name: red, labels: {team: red}}}";
-    let report = coracle::Search::new(coracle::Cluster::builder(), controller)
-        .apply(team)
-        .run()
-        .unwrap_err()
-        .to_string();
-    assert!(
-        report.contains("fails when it crashes after `create secrets red`")
-            && report.contains("ServiceAccount red is missing")
-    );
+    let search = Search::new(Cluster::builder(), controller).apply(TEAM);
+    let report = search.run().unwrap_err().to_string();
+
+    assert!(report.contains("fails when it crashes after `create secrets red`"));
+    assert!(report.contains("ServiceAccount red is missing"));
 }

@@ -12,10 +12,13 @@ impl wasip2::exports::http::incoming_handler::Guest for Hello {
         let response = OutgoingResponse::new(Fields::new());
         let body = response.body().unwrap();
         ResponseOutparam::set(out, Ok(response));
-        body.write()
-            .unwrap()
-            .blocking_write_and_flush(b"Hello from Rust\n")
-            .unwrap();
+
+        let stream = body.write().unwrap();
+        let greeting = b"Hello from Rust\n";
+        stream.blocking_write_and_flush(greeting).unwrap();
+
+        // WASI requires the stream to be dropped before its body is finished.
+        drop(stream);
         OutgoingBody::finish(body, None).unwrap();
     }
 }
