@@ -43,7 +43,7 @@ export SOURCE_DATE_EPOCH
 mkdir "$work/source"
 git -C "$top" archive "${tag:-HEAD}" | tar -xmC "$work/source"
 if [[ ! $binary ]]; then
-  (cd "$work/source" && cargo build --locked --profile dist --package coracle-cli --target-dir "$top/target")
+  (cd "$work/source" && cargo build --locked --profile dist --package coracle-cli --features descriptions --target-dir "$top/target")
   binary=$top/target/dist/coracle
 fi
 version=$("$binary" --version | cut -d' ' -f2)

@@ -13,12 +13,12 @@ def cargo(*arguments):
 
 
 target = [f"--target={name}" for name in sys.argv[1:]]
-tree = cargo("tree", "--package=coracle-cli", "--edges=normal,no-proc-macro", "--prefix=none", *target)
+tree = cargo("tree", "--package=coracle-cli", "--features=descriptions", "--edges=normal,no-proc-macro", "--prefix=none", *target)
 linked = {" ".join(line.split()[:2]) for line in tree.splitlines()}
 sys.stdout.reconfigure(encoding="utf-8")
 print("The program contains these crates, unchanged. `cargo info NAME@VERSION` fetches a crate's source.\n")
 users = defaultdict(list)
-for package in json.loads(cargo("metadata", "--format-version=1"))["packages"]:
+for package in json.loads(cargo("metadata", "--format-version=1", "--all-features"))["packages"]:
     name = f"{package['name']} v{package['version']}"
     if not package["source"] or name not in linked:
         continue

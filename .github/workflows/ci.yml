@@ -35,7 +35,7 @@ jobs:
       - run: rustup toolchain install
       # The whole workspace needs Linux. These are the crates that differ, and the examples of tests.
       - run: cargo test --locked -p coracle-disk -p coracle-os -p coracle-sandbox --lib -- --skip 'faults::'
-      - run: cargo test --locked --examples
+      - run: cargo test --locked --package coracle-cli --package coracle-examples --examples
       - name: The tour
         run: |
           cargo run --locked -- up -d -f examples/web/
@@ -62,7 +62,7 @@ jobs:
       - run: |
           rustup toolchain install
           rustup target add "$TARGET"
-          cargo build --locked --profile dist --package coracle-cli --target "$TARGET"
+          cargo build --locked --profile dist --package coracle-cli --features descriptions --target "$TARGET"
           cp "target/$TARGET/dist/$PROGRAM" .
           test "v$("./$PROGRAM" --version | cut -d' ' -f2)" = "$GITHUB_REF_NAME"
           python3 scripts/licences.py "$TARGET" >THIRD-PARTY-LICENSES

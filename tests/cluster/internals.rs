@@ -15,6 +15,7 @@ mod keyring;
 mod metrics;
 mod node;
 mod requests;
+mod routes;
 mod settings;
 mod shutdown;
 mod signer;

@@ -4,6 +4,7 @@
 mod cycles;
 mod documents;
 mod metadata;
+mod openapi;
 mod sources;
 mod targets;
 mod tidy;

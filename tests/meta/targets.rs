@@ -8,10 +8,7 @@ use crate::metadata::{Metadata, Target};
 
 /// Dependencies that a crate has for their features alone, or that only a module of a program
 /// names.
-const FOR_FEATURES: &[(&str, &str)] = &[
-    ("coracle-benches", "k8s-openapi"),
-    ("coracle-examples", "schemars"),
-];
+const FOR_FEATURES: &[(&str, &str)] = &[("coracle-benches", "k8s-openapi")];
 
 /// The fence labels of examples that are not compiled.
 const NO_RUST: &[&str] = &["console", "ignore", "json", "rust,ignore", "text", "yaml"];
@@ -54,7 +51,10 @@ fn library_name(package: &str) -> String {
 /// A dependency without a use still has to be built before its crate.
 #[test]
 fn every_dependency_is_used() {
-    for package in Metadata::read().members() {
+    for package in Metadata::read()
+        .members()
+        .filter(|package| package.name != "coracle-features")
+    {
         let text: String = package
             .targets
             .iter()
@@ -133,6 +133,8 @@ fn features(arguments: &[&str]) -> BTreeSet<String> {
         ])
         .args(arguments);
     let output = cargo
+        // A contributor may have told cargo to unify the features of the whole workspace.
+        .env("CARGO_RESOLVER_FEATURE_UNIFICATION", "selected")
         .current_dir(crate::tidy::root())
         .output()
         .expect("cargo runs");
@@ -148,10 +150,23 @@ fn features(arguments: &[&str]) -> BTreeSet<String> {
 }
 
 #[test]
-fn the_two_commands_of_the_readme_share_one_build() {
-    let twice = &features(&["--edges=no-dev"]) - &features(&["--workspace"]);
+fn the_tests_rebuild_no_third_party_crate_after_the_readmes_first_command() {
+    let mut twice = &features(&["--edges=no-dev"]) - &features(&["--workspace"]);
+    // The tests add `client` to the first two, and `descriptions` to the CLI.
+    let with_more_features = ["coracle v", "coracle-manifest v", "coracle-cli v"];
+    twice.retain(|line| !with_more_features.iter().any(|name| line.starts_with(name)));
     assert!(
         twice.is_empty(),
-        "the tests add features to these; enable those in examples/Cargo.toml: {twice:#?}"
+        "the tests add features to these; enable those in tests/features/Cargo.toml: {twice:#?}"
     );
+}
+
+#[test]
+fn the_readmes_first_command_builds_no_kubernetes_client() {
+    for line in features(&["--edges=no-dev"]) {
+        let is_heavy = ["kube", "k8s-openapi", "schemars"]
+            .iter()
+            .any(|name| line.starts_with(name));
+        assert!(!is_heavy, "`cargo run` builds {line}");
+    }
 }

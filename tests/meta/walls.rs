@@ -16,6 +16,7 @@ const PURE: &[&str] = &[
     "coracle-kinds",
     "coracle-node",
     "coracle-raft",
+    "coracle-routes",
     "coracle-runtime",
     "coracle-scheduler",
     "coracle-sim",
@@ -42,6 +43,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "peers",
             "raft",
             "replica",
+            "routes",
             "runtime",
             "runtime-function",
             "runtime-wasm",
@@ -58,7 +60,10 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ),
     ("coracle-base", &[]),
     ("coracle-cel", &["api"]),
-    ("coracle-cli", &["coracle", "disk", "os", "spin"]),
+    (
+        "coracle-cli",
+        &["coracle", "disk", "os", "outbound", "routes", "spin"],
+    ),
     ("coracle-controllers", &["api", "base", "store"]),
     (
         "coracle-credentials",
@@ -98,7 +103,10 @@ const ALLOWED: &[(&str, &[&str])] = &[
         &["api", "apiserver", "runtime", "store"],
     ),
     ("coracle-kinds", &["api", "base", "cel", "store"]),
-    ("coracle-manifest", &["api", "replica", "store", "why"]),
+    (
+        "coracle-manifest",
+        &["api", "replica", "routes", "store", "why"],
+    ),
     (
         "coracle-member",
         &[
@@ -147,6 +155,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "peers",
             "raft",
             "replica",
+            "routes",
             "runtime",
             "runtime-docker",
             "runtime-function",
@@ -170,6 +179,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "outbound",
             "raft",
             "replica",
+            "routes",
             "runtime",
             "store",
         ],
@@ -190,6 +200,10 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "raft",
             "store",
         ],
+    ),
+    (
+        "coracle-routes",
+        &["api", "engine", "key-value", "raft", "why"],
     ),
     ("coracle-runtime", &["api", "base"]),
     (
@@ -217,7 +231,6 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "credentials",
             "disk",
             "engine",
-            "key-value",
             "manifest",
             "network",
             "node-driver",
@@ -225,6 +238,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "peers",
             "raft",
             "replica",
+            "routes",
             "runtime",
             "store",
             "why",
@@ -259,6 +273,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
 const FREE: &[&str] = &[
     "coracle-benches",
     "coracle-examples",
+    "coracle-features",
     "coracle-test-targets",
     "coracle-tests",
 ];

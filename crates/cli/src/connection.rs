@@ -1,6 +1,8 @@
 //! A connection to a running cluster: in the process, or over HTTPS as the kubeconfig or the data
 //! directory says.
 
+mod transport;
+
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -8,12 +10,15 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail};
 use bytes::Bytes;
-use http::header::USER_AGENT;
-use http::{Method, Request};
+use coracle::Cluster;
+use coracle::program::InProcessClient;
+use coracle_outbound::{Alpn, Authorities, TlsClient, Trust};
+use coracle_routes::table::Explain;
+use coracle_routes::types::ExplainParameters;
+use coracle_routes::{Operation, Payload};
+use http::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, USER_AGENT};
+use http::{HeaderMap, HeaderValue, Method, Request, Response, request};
 use http_body_util::BodyExt as _;
-use kube::Client;
-use kube::client::Body;
-use kube::config::{AuthInfo, Config};
 use serde_json::Value;
 
 use crate::args::Which;
@@ -22,6 +27,9 @@ use crate::kubeconfig::{
 };
 use crate::terminal::note;
 use crate::{caller, server_file};
+use transport::{Body, HttpClient, SendError, Transport};
+
+pub(crate) use transport::Endpoint;
 
 /// macOS has other data folders, also for root.
 const MACOS: bool = cfg!(target_os = "macos");
@@ -29,11 +37,16 @@ const MACOS: bool = cfg!(target_os = "macos");
 /// them.
 const AGENT: &str = concat!("coracle/", env!("CARGO_PKG_VERSION"));
 
+/// The decoded request body of an operation.
+type RequestOf<O> = <<O as Operation>::Request as Payload>::Value;
+/// The decoded response body of an operation.
+type ResponseOf<O> = <<O as Operation>::Response as Payload>::Value;
+
 /// A client of a cluster: of the member that is named, and of the others where that one does not
 /// answer.
 #[derive(Clone)]
 pub(crate) struct Connection {
-    clients: Vec<Client>,
+    transports: Arc<[Transport]>,
     /// The URL of each; none in the process.
     servers: Vec<String>,
     /// Which of them answered last.
@@ -166,9 +179,9 @@ pub(crate) async fn known_entry(which: &Which) -> Result<Option<Entry>> {
 
 impl Connection {
     /// A client in the process.
-    pub(crate) fn inside(client: Client) -> Self {
+    pub(crate) fn inside(cluster: &Cluster) -> Self {
         Self {
-            clients: vec![client],
+            transports: Arc::new([Transport::InProcess(InProcessClient::new(cluster))]),
             servers: Vec::new(),
             last: Arc::default(),
         }
@@ -180,16 +193,21 @@ impl Connection {
             .servers
             .iter()
             .filter(|server| **server != entry.server);
-        let servers: Vec<String> = std::iter::once(&entry.server)
+        let endpoints = std::iter::once(&entry.server)
             .chain(others)
-            .cloned()
-            .collect();
-        let clients = servers
-            .iter()
-            .map(|server| client(server, entry))
-            .collect::<Result<Vec<_>>>()?;
+            .map(|server| endpoint(server, entry));
+        Self::to_endpoints(endpoints.collect::<Result<_>>()?)
+    }
+
+    /// A client of whichever of these servers answers, the first one first.
+    pub(crate) fn to_endpoints(endpoints: Vec<Endpoint>) -> Result<Self> {
+        let servers = endpoints.iter().map(|it| it.url.clone()).collect();
+        let transports = endpoints
+            .into_iter()
+            .map(|endpoint| Ok(Transport::Network(Box::new(HttpClient::new(endpoint)?))))
+            .collect::<Result<_>>()?;
         Ok(Self {
-            clients,
+            transports,
             servers,
             last: Arc::default(),
         })
@@ -222,40 +240,72 @@ impl Connection {
         namespace: &str,
         name: &str,
     ) -> Result<coracle::why::Explanation> {
-        let [kind, namespace, name] = [kind, namespace, name].map(encode);
-        let answer = self
-            .get(&format!(
-                "/coracle/v1/why?kind={kind}&namespace={namespace}&name={name}"
-            ))
-            .await?;
-        serde_json::from_value(answer).context("the server's answer is not an explanation")
+        let object = ExplainParameters {
+            kind: kind.to_owned(),
+            namespace: namespace.to_owned(),
+            name: name.to_owned(),
+        };
+        self.call(Explain, &object, &()).await
+    }
+
+    /// Calls a route of Coracle's own API. A failure is the message of its Status.
+    pub(crate) async fn call<O: Operation>(
+        &self,
+        operation: O,
+        parameters: &O::Parameters,
+        body: &RequestOf<O>,
+    ) -> Result<ResponseOf<O>> {
+        let response = self.call_unchecked(operation, parameters, body).await?;
+        decode::<O>(response)
+    }
+
+    /// Like [`Self::call`], but returns any response as it is.
+    pub(crate) async fn call_unchecked<O: Operation>(
+        &self,
+        operation: O,
+        parameters: &O::Parameters,
+        body: &RequestOf<O>,
+    ) -> Result<Response<Bytes>> {
+        let request = request_for(operation, parameters, body)?;
+        collect(self.ask(request).await?).await
+    }
+
+    /// Like [`Self::call`], but streams the response's body to `take`.
+    pub(crate) async fn download<O: Operation>(
+        &self,
+        operation: O,
+        parameters: &O::Parameters,
+        body: &RequestOf<O>,
+        mut take: impl FnMut(&[u8]) -> Result<()>,
+    ) -> Result<()> {
+        let request = request_for(operation, parameters, body)?;
+        self.receive(request, |data| take(data).map(|()| true))
+            .await
     }
 
     /// Sends a request to the member that answered last. Tries another if the connection fails,
     /// because then nothing was sent.
-    async fn ask(
-        &self,
-        request: impl Fn() -> Result<Request<Body>>,
-    ) -> Result<http::Response<Body>> {
+    async fn ask(&self, request: Request<Bytes>) -> Result<Response<Body>> {
         let first = self.last.load(Ordering::Relaxed);
         let mut failed = None;
-        for offset in 0..self.clients.len() {
-            let at = (first + offset) % self.clients.len();
-            match self.clients[at].send(request()?).await {
+        for offset in 0..self.transports.len() {
+            let at = (first + offset) % self.transports.len();
+            // The TLS handshake makes this future large.
+            match Box::pin(self.transports[at].send(request.clone())).await {
                 Ok(response) => {
                     self.last.store(at, Ordering::Relaxed);
                     return Ok(response);
                 }
                 Err(error) => {
-                    let unsent = is_unsent(&error);
+                    let is_unsent = matches!(error, SendError::Connect(_));
                     failed.get_or_insert(error);
-                    if !unsent {
+                    if !is_unsent {
                         break;
                     }
                 }
             }
         }
-        Err(failed.map_or_else(|| anyhow!("the cluster has no address"), unreachable))
+        Err(failed.map_or_else(|| anyhow!("the cluster has no address"), Into::into))
     }
 
     /// Whether the process answers, ready or not.
@@ -276,7 +326,7 @@ impl Connection {
         )
     }
 
-    /// A request and its whole answer: the code and the body.
+    /// Sends a request to the Kubernetes API. Returns the status code and the whole body.
     pub(crate) async fn send(
         &self,
         method: Method,
@@ -284,31 +334,12 @@ impl Connection {
         content_type: Option<&str>,
         body: Vec<u8>,
     ) -> Result<(u16, Vec<u8>)> {
-        // An image may be large, and the request is made again for each member that is tried.
-        let body = Bytes::from(body);
-        let request = || {
-            let mut request = Request::builder()
-                .method(method.clone())
-                .uri(path)
-                .header(USER_AGENT, AGENT);
-            if path.starts_with("/coracle/") {
-                request = request.header(http::header::ACCEPT, "application/json");
-            }
-            if let Some(content_type) = content_type {
-                request = request.header(http::header::CONTENT_TYPE, content_type);
-            }
-            request
-                .body(Body::from(body.clone()))
-                .context("cannot build the request")
-        };
-        let response = self.ask(request).await?;
-        let code = response.status().as_u16();
-        let body = response
-            .into_body()
-            .collect()
-            .await
-            .context("the server's answer is incomplete")?;
-        Ok((code, body.to_bytes().to_vec()))
+        let mut head = head(method, path);
+        if let Some(content_type) = content_type {
+            head = head.header(CONTENT_TYPE, content_type);
+        }
+        let response = collect(self.ask(finish(head, body.into())?).await?).await?;
+        Ok((response.status().as_u16(), response.into_body().into()))
     }
 
     /// The same for JSON; a failure is the message of its Status.
@@ -342,52 +373,22 @@ impl Connection {
         path: &str,
         mut take: impl FnMut(&[u8]) -> bool,
     ) -> Result<()> {
-        let request = || {
-            let request = Request::builder().uri(path).header(USER_AGENT, AGENT);
-            request
-                .body(Body::empty())
-                .context("cannot build the request")
-        };
-        let mut take_all = |data: &[u8]| Ok(take(data));
-        self.receive(request, &mut take_all).await
-    }
-
-    /// Sends a JSON body and streams the whole response to `take`.
-    pub(crate) async fn download(
-        &self,
-        path: &str,
-        body: &Value,
-        mut take: impl FnMut(&[u8]) -> Result<()>,
-    ) -> Result<()> {
-        let request = || {
-            let request = Request::builder().method(Method::POST).uri(path);
-            request
-                .body(Body::from(body.to_string().into_bytes()))
-                .context("cannot build the request")
-        };
-        let mut take_all = |data: &[u8]| take(data).map(|()| true);
-        self.receive(request, &mut take_all).await
+        let request = finish(head(Method::GET, path), Bytes::new())?;
+        self.receive(request, |data| Ok(take(data))).await
     }
 
     async fn receive(
         &self,
-        request: impl Fn() -> Result<Request<Body>>,
-        take: &mut impl FnMut(&[u8]) -> Result<bool>,
+        request: Request<Bytes>,
+        mut take: impl FnMut(&[u8]) -> Result<bool>,
     ) -> Result<()> {
         let response = self.ask(request).await?;
-        let code = response.status().as_u16();
-        let mut body = response.into_body();
-        if code != 200 {
-            let bytes = body
-                .collect()
-                .await
-                .context("the server's answer is incomplete")?
-                .to_bytes();
-            answer(code, &bytes)?;
-            return Ok(());
+        if response.status() != 200 {
+            return check(&collect(response).await?);
         }
+        let mut body = response.into_body();
         while let Some(frame) = body.frame().await {
-            let frame = frame.context("the server's answer is incomplete")?;
+            let frame = frame.map_err(incomplete)?;
             if let Some(data) = frame.data_ref()
                 && !take(data)?
             {
@@ -404,42 +405,82 @@ pub(crate) fn host_of(server: &str) -> &str {
     address.rsplit_once(':').map_or(address, |(host, _)| host)
 }
 
-/// A client of one member.
-fn client(server: &str, entry: &Entry) -> Result<Client> {
-    let uri = server
-        .parse()
-        .with_context(|| format!("{server:?} is not a valid server URL"))?;
-    let mut config = Config::new(uri);
-    config.root_cert = Some(certificates(&entry.ca_certificate)?);
-    config.auth_info = AuthInfo {
-        token: Some(entry.token.clone().into()),
-        ..AuthInfo::default()
-    };
-    config.connect_timeout = Some(Duration::from_secs(5));
-    // kube would repeat a refused request for minutes, also a write whose outcome is unknown. The
-    // user needs the reason at once.
-    config.default_retry = false;
-    Client::try_from(config).context("cannot create an HTTP client")
+/// One member's server, with the administrator's credentials.
+fn endpoint(server: &str, entry: &Entry) -> Result<Endpoint> {
+    let mut authorities = Vec::new();
+    // An entry without a CA trusts no server, but may name one that speaks plain HTTP.
+    if !entry.ca_certificate.is_empty() {
+        let ca = Authorities::of_pem(entry.ca_certificate.as_bytes()).map_err(|_| {
+            anyhow!("the cluster's certificate is damaged; `coracle up` writes the context again")
+        })?;
+        authorities.push(ca);
+    }
+    Ok(Endpoint {
+        url: server.to_owned(),
+        tls: TlsClient {
+            trust: Trust::Authorities(authorities),
+            identity: None,
+            alpn: Alpn::None,
+        },
+        tls_server_name: None,
+        headers: HeaderMap::from_iter([(AUTHORIZATION, bearer(&entry.token)?)]),
+    })
 }
 
-/// Whether a request failed before anything of it was sent.
-fn is_unsent(error: &kube::Error) -> bool {
-    let mut cause: Option<&dyn std::error::Error> = Some(error);
-    while let Some(error) = cause {
-        if let Some(error) = error.downcast_ref::<hyper_util::client::legacy::Error>() {
-            return error.is_connect();
-        }
-        cause = error.source();
-    }
-    false
+/// The `Authorization` header for a token.
+pub(crate) fn bearer(token: &str) -> Result<HeaderValue> {
+    let mut value = HeaderValue::try_from(format!("Bearer {token}"))
+        .context("the token has a character that no HTTP header may have")?;
+    value.set_sensitive(true);
+    Ok(value)
 }
 
-fn unreachable(error: kube::Error) -> anyhow::Error {
-    let mut cause: &dyn std::error::Error = &error;
-    while let Some(source) = cause.source() {
-        cause = source;
+fn head(method: Method, target: &str) -> request::Builder {
+    Request::builder()
+        .method(method)
+        .uri(target)
+        .header(USER_AGENT, AGENT)
+}
+
+fn finish(head: request::Builder, body: Bytes) -> Result<Request<Bytes>> {
+    head.body(body).context("cannot build the request")
+}
+
+fn request_for<O: Operation>(
+    operation: O,
+    parameters: &O::Parameters,
+    body: &RequestOf<O>,
+) -> Result<Request<Bytes>> {
+    let target = operation.target(parameters);
+    let mut head = head(O::ROUTE.method.clone(), &target).header(ACCEPT, "application/json");
+    if let Some(content) = O::Request::content() {
+        head = head.header(CONTENT_TYPE, content.media_type);
     }
-    anyhow!("the cluster cannot be reached: {cause}")
+    finish(head, O::Request::encode(body))
+}
+
+async fn collect(response: Response<Body>) -> Result<Response<Bytes>> {
+    let (head, body) = response.into_parts();
+    let body = body.collect().await.map_err(incomplete)?;
+    Ok(Response::from_parts(head, body.to_bytes()))
+}
+
+fn incomplete(error: Box<dyn std::error::Error + Send + Sync>) -> anyhow::Error {
+    anyhow::Error::from_boxed(error).context("the server's answer is incomplete")
+}
+
+/// Turns a failed response into the message of its Status.
+pub(crate) fn check(response: &Response<Bytes>) -> Result<()> {
+    if response.status().is_success() {
+        return Ok(());
+    }
+    answer(response.status().as_u16(), response.body()).map(drop)
+}
+
+/// The body of an operation's successful response, or the message of a failure.
+pub(crate) fn decode<O: Operation>(response: Response<Bytes>) -> Result<ResponseOf<O>> {
+    check(&response)?;
+    O::Response::decode(response.into_body()).context("cannot read the server's answer")
 }
 
 /// The value of a successful answer, or the message of a failure.
@@ -452,27 +493,6 @@ pub(crate) fn answer(code: u16, body: &[u8]) -> Result<Value> {
         Some(message) => bail!("{message}"),
         None => bail!("the server answered {code}"),
     }
-}
-
-/// The DER bytes of PEM certificates.
-fn certificates(pem: &str) -> Result<Vec<Vec<u8>>> {
-    use base64::Engine as _;
-    let mut found = Vec::new();
-    for block in pem.split("-----BEGIN CERTIFICATE-----").skip(1) {
-        let text: String = block
-            .split("-----END")
-            .next()
-            .unwrap_or_default()
-            .split_whitespace()
-            .collect();
-        let der = base64::engine::general_purpose::STANDARD
-            .decode(text)
-            .context(
-                "the cluster's certificate is damaged; `coracle up` writes the context again",
-            )?;
-        found.push(der);
-    }
-    Ok(found)
 }
 
 /// Percent-encodes a query's value.

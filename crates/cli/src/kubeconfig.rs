@@ -4,6 +4,8 @@
 //! A context belongs to a data directory, or to a process whose cluster is only in memory. So a
 //! second cluster beside a running one gets a context of its own, and never takes the first one's.
 
+mod user;
+
 use std::fs;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
@@ -19,6 +21,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
 use crate::{caller, server_file};
+
+pub(crate) use user::current_endpoint;
 
 /// The name of the cluster, the user and the context, unless another cluster has it.
 pub(crate) const CONTEXT: &str = "coracle";

@@ -8,6 +8,7 @@ use coracle::program::{
     Report, Verb, {self},
 };
 use coracle::{Applied, ApplyOptions, Manifest};
+use coracle_routes::table::{Apply, Delete};
 use sha2::{Digest as _, Sha256};
 
 use crate::connection::{
@@ -72,12 +73,19 @@ pub(crate) async fn send(
     manifest: &Manifest,
     options: &ApplyOptions,
 ) -> Result<Vec<Applied>> {
-    let (path, body) = program::request(verb, manifest, options);
-    let (code, body) = connection
-        .send(http::Method::POST, &path, Some("application/json"), body)
-        .await?;
-    let Ok(mut report) = serde_json::from_slice::<Report>(&body) else {
-        connection::answer(code, &body)?;
+    let (parameters, body) = program::request(manifest, options);
+    let response = match verb {
+        Verb::Apply => connection.call_unchecked(Apply, &parameters, &body).await?,
+        Verb::Delete => {
+            connection
+                .call_unchecked(Delete, &parameters, &body)
+                .await?
+        }
+    };
+    let code = response.status();
+    // A failed request has a report too, unless the server refused it as a whole.
+    let Ok(mut report) = serde_json::from_slice::<Report>(response.body()) else {
+        connection::check(&response)?;
         bail!("the server's answer is not a list of objects");
     };
     if code == 404 && report.objects.is_empty() {

@@ -149,7 +149,7 @@ pub(crate) fn log(format: LogFormat) {
     // A cluster that is not there is no error of the program's: the client library's own report of
     // it is left out.
     let filter = EnvFilter::try_from_default_env()
-        .unwrap_or_else(|_| EnvFilter::new("warn,kube_client=off,hickory_net=error"));
+        .unwrap_or_else(|_| EnvFilter::new("warn,hickory_net=error"));
     let builder = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_writer(std::io::stderr);

@@ -287,11 +287,13 @@ impl Cluster {
     }
 
     async fn invite(&self, ttl: Duration, worker: bool) -> ClusterResult<String> {
-        let asked = serde_json::json!({"ttlSeconds": ttl.as_secs(), "uses": 1, "worker": worker, "description": "made by the host program"});
-        Ok(self.server().join_token(None, &asked).await?["token"]
-            .as_str()
-            .unwrap_or_default()
-            .to_owned())
+        let request = coracle_routes::types::TokenRequest {
+            ttl_seconds: Some(ttl.as_secs()),
+            uses: Some(1),
+            worker,
+            description: Some("made by the host program".into()),
+        };
+        Ok(self.server().join_token(None, &request).await?.token)
     }
 
     /// Saves every acknowledged write into a new file that only this user may read.

@@ -1,9 +1,13 @@
 //! What only the binary `coracle` needs. This is no part of the library's API, and changes without
 //! notice.
 
+use axum::body::Body;
+use bytes::Bytes;
 use coracle_api::Registry;
 pub use coracle_apiserver::Components;
 pub use coracle_engine::FEATURE_LEVEL;
+use coracle_member::member_set::Connector;
+use coracle_routes::types::ApplyParameters;
 use serde_json::Value;
 
 use crate::{ApplyOptions, Cluster, ClusterBuilder, Error, ErrorKind, Manifest};
@@ -19,10 +23,29 @@ pub use coracle_member::recovery::delete_container_files;
 pub use coracle_member::stand_in::StandIn;
 pub use coracle_node_driver::backup::claim_in_backup;
 pub use coracle_node_driver::claims::{LocalVolume, local_volumes, shell_word};
-pub use coracle_node_driver::images::{Image, ImageDetails, ImageDirectory, ImageRecord};
+pub use coracle_node_driver::images::{Image, ImageDirectory};
 #[cfg(feature = "wasm")]
 pub use coracle_node_driver::registries::push_image;
 pub use coracle_replica::member_file::{last_address, last_members};
+
+/// Sends requests to a running member of this process without a socket, as the user `admin`.
+#[derive(Debug)]
+pub struct InProcessClient(Connector);
+
+impl InProcessClient {
+    /// A client that outlives any one member of the cluster.
+    pub fn new(cluster: &Cluster) -> Self {
+        Self(cluster.members.connector())
+    }
+
+    /// Sends a request. The response is a 503 while no member runs.
+    pub fn send(
+        &self,
+        request: http::Request<Bytes>,
+    ) -> futures_util::future::BoxFuture<'_, http::Response<Body>> {
+        Box::pin(self.0.send(None, "admin", request.map(Body::from)))
+    }
+}
 
 /// Whether other machines can join: the cluster keeps its state, listens, and has one member in
 /// this process.
@@ -123,13 +146,10 @@ pub fn check_kinds(manifest: &Manifest) -> Result<(), Error> {
     Ok(())
 }
 
-/// The target and the body of the POST for a manifest.
-pub fn request(verb: Verb, manifest: &Manifest, options: &ApplyOptions) -> (String, Vec<u8>) {
+/// The parameters and the body of a request that applies or deletes a manifest.
+pub fn request(manifest: &Manifest, options: &ApplyOptions) -> (ApplyParameters, Bytes) {
     let objects: Vec<&[u8]> = manifest.entries.iter().map(|entry| &*entry.json).collect();
-    (
-        format!("{}?{}", verb.path(), options.to_query()),
-        objects.join(&b'\n'),
-    )
+    (options.to_parameters(), objects.join(&b'\n').into())
 }
 
 /// Gives the answer to a [`request`] the places and warnings of the manifest's own files.

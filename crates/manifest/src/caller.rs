@@ -7,6 +7,9 @@ use axum::body::Body;
 use bytes::Bytes;
 use coracle_api::codec::percent;
 use coracle_api::{ObjectKey, Response, Status};
+use coracle_routes::Operation as _;
+use coracle_routes::table::Explain;
+use coracle_routes::types::ExplainParameters;
 use coracle_store::View;
 use serde_json::Value;
 use tokio::sync::watch;
@@ -160,15 +163,14 @@ impl Caller {
     /// The sentence of `coracle why`; `None` where the kind has none, or the user may not read the
     /// object.
     pub async fn why(&self, key: &ObjectKey) -> Option<String> {
-        let [kind, namespace, name] = [&*key.resource.to_string(), &key.namespace, &key.name]
-            .map(|part| percent::encode(part, ""));
-        let answer = self
-            .get(
-                "/coracle/v1/why",
-                &format!("kind={kind}&namespace={namespace}&name={name}"),
-            )
-            .await;
-        answer.ok()?["cause"].as_str().map(str::to_owned)
+        let target = Explain.target(&ExplainParameters {
+            kind: key.resource.to_string(),
+            namespace: key.namespace.to_string(),
+            name: key.name.to_string(),
+        });
+        let (path, query) = target.split_once('?')?;
+        let explanation = self.get(path, query).await.ok()?;
+        explanation["cause"].as_str().map(str::to_owned)
     }
 
     pub fn view(&self) -> View {

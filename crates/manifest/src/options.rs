@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use coracle_api::codec::percent;
 use coracle_api::name::dns_label;
+use coracle_routes::types::ApplyParameters;
 
 use super::Entry;
 
@@ -170,25 +170,17 @@ impl ApplyOptions {
         })
     }
 
-    /// The query that [`Self::from_query`] reads.
+    /// The parameters that [`Self::from_query`] reads.
     #[doc(hidden)]
-    pub fn to_query(&self) -> String {
-        let pairs = [
-            ("namespace", self.namespace.clone()),
-            ("fieldManager", self.field_manager.clone()),
-            ("force", Some(self.force.to_string())),
-            ("dryRun", Some(self.dry_run.to_string())),
-            ("prune", self.apply_set.as_ref().map(|_| "true".to_owned())),
-            ("applySet", self.apply_set.clone()),
-            ("wait", self.wait.map(|time| format!("{}s", time.as_secs()))),
-        ];
-        let pair = |(name, value): (&str, Option<String>)| {
-            Some(format!("{name}={}", percent::encode(value?, "")))
-        };
-        pairs
-            .into_iter()
-            .filter_map(pair)
-            .collect::<Vec<_>>()
-            .join("&")
+    pub fn to_parameters(&self) -> ApplyParameters {
+        ApplyParameters {
+            namespace: self.namespace.clone(),
+            field_manager: self.field_manager.clone(),
+            force: Some(self.force.to_string()),
+            dry_run: Some(self.dry_run.to_string()),
+            prune: self.apply_set.as_ref().map(|_| "true".to_owned()),
+            apply_set: self.apply_set.clone(),
+            wait: self.wait.map(|time| format!("{}s", time.as_secs())),
+        }
     }
 }

@@ -1,8 +1,7 @@
 //! `POST /coracle/v1/apply` and `POST /coracle/v1/delete`: a whole manifest in, a line for each
 //! object out.
 
-use coracle_api::{Reason, Response, Status};
-use http::request::Parts;
+use coracle_api::{Response, Status};
 
 use super::Manifest;
 use super::caller::Caller;
@@ -10,45 +9,8 @@ use super::options::ApplyOptions;
 use super::report::Report;
 use super::run::{Run, Verb};
 
-/// The bytes of a request's manifest.
-pub const MANIFEST_BYTES_MAX: usize = 8 << 20;
-
-impl Verb {
-    pub fn path(self) -> &'static str {
-        match self {
-            Self::Apply => "/coracle/v1/apply",
-            Self::Delete => "/coracle/v1/delete",
-        }
-    }
-
-    pub fn of_path(path: &str) -> Option<Self> {
-        [Self::Apply, Self::Delete]
-            .into_iter()
-            .find(|verb| verb.path() == path)
-    }
-}
-
-/// Checks the head of a request, before its body is read.
-pub fn options(parts: &Parts, query: Vec<(String, String)>) -> Result<ApplyOptions, Status> {
-    if parts.method != http::Method::POST {
-        return Err(Status::method_not_allowed());
-    }
-    // Any web page can make a browser post a form, with the user's certificate or to
-    // `kubectl proxy`. These types need the server's consent.
-    let media = parts
-        .headers
-        .get(http::header::CONTENT_TYPE)
-        .map_or(&[][..], http::HeaderValue::as_bytes);
-    if parts.headers.contains_key(http::header::ORIGIN)
-        && !(media.starts_with(b"application/yaml") || media.starts_with(b"application/json"))
-    {
-        let message = "a browser must send a manifest as application/yaml or application/json";
-        return Err(Status::failure(
-            415,
-            Some(Reason::UnsupportedMediaType),
-            message,
-        ));
-    }
+/// Reads the options in a query.
+pub fn options(query: Vec<(String, String)>) -> Result<ApplyOptions, Status> {
     ApplyOptions::from_query(query).map_err(Status::bad_request)
 }
 

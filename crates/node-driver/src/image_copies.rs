@@ -20,13 +20,14 @@ use coracle_engine::member_controller::{
     trusted_nodes, workers, write_image,
 };
 use coracle_engine::worker::Call;
-use coracle_peers::transfer::{self, Chunks, IMAGE_CONTENTS, IMAGE_OFFER, Link};
+use coracle_peers::transfer::{self, Chunks, Link};
 use coracle_replica::reconciler::Reconciler;
+use coracle_routes::table::{OfferImage, ReadImage};
+use coracle_routes::types::TransferParameters;
 use coracle_runtime::canonical_image_name;
 use coracle_store::View;
 use futures_util::future::join_all;
 use futures_util::{StreamExt as _, stream};
-use http::Method;
 use tokio::sync::{Notify, OwnedMutexGuard, Semaphore};
 use tokio::time::timeout;
 
@@ -341,12 +342,12 @@ impl Copies {
         let mut nodes = trusted_nodes(&self.link.replica.view(), &self.link.node);
         nodes.retain(|(node, runtimes)| runtimes.runs_containers() && self.link.remote.has(node));
         let ask = |(node, _): &(String, _)| {
-            self.link.ask(
-                node,
-                (Method::POST, IMAGE_OFFER),
-                &[("name", name)],
-                Bytes::new(),
-            )
+            let image = TransferParameters {
+                node: node.clone(),
+                name: name.to_owned(),
+                checksum: None,
+            };
+            self.link.ask(node, OfferImage, &image, Bytes::new())
         };
         let asked: Vec<_> = nodes
             .iter()
@@ -469,11 +470,12 @@ impl Copies {
             return Err("it is a worker, and only full members send container images".into());
         }
         if self.link.remote.has(node) {
-            let query = [("name", name), ("checksum", checksum)];
-            return self
-                .link
-                .ask(node, (Method::GET, IMAGE_CONTENTS), &query, Bytes::new())
-                .await;
+            let image = TransferParameters {
+                node: node.to_owned(),
+                name: name.to_owned(),
+                checksum: Some(checksum.to_owned()),
+            };
+            return self.link.ask(node, ReadImage, &image, Bytes::new()).await;
         }
         let found = self
             .find(node, name)

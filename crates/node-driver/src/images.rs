@@ -5,7 +5,7 @@ mod stores;
 
 use coracle_api::cluster::images::ClusterImage;
 use coracle_api::{Reason, Status};
-use serde::{Deserialize, Serialize};
+pub use coracle_routes::types::{ImageDetails, ImageRecord};
 
 /// A WebAssembly image that a cluster's nodes have from the start.
 #[derive(Clone, Debug)]
@@ -45,25 +45,6 @@ pub fn is_for_docker(file: &[u8]) -> bool {
     is_archive(file)
 }
 
-/// An image in a node's store.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ImageRecord {
-    /// The name that pods use in `image`.
-    pub name: String,
-    /// `sha256:` and the digest of its bytes.
-    pub digest: String,
-    /// Its size in bytes.
-    pub size: u64,
-    /// The time of its import or build, RFC 3339; empty for an image that is built into the
-    /// program.
-    pub created: String,
-    /// The runtime that stores and runs the image: `wasm` or `docker`.
-    pub runtime: String,
-    /// The nodes that have an imported image; empty for any other, and without a running cluster.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub nodes: Vec<String>,
-}
-
 /// The local images, with the cluster's imported images in place of those of the same names.
 pub fn with_imported(
     mut local: Vec<ImageRecord>,
@@ -90,31 +71,6 @@ pub fn with_imported(
     }));
     local.sort_by(|a, b| (&b.runtime, &a.name).cmp(&(&a.runtime, &b.name)));
     local
-}
-
-/// The details of an image.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct ImageDetails {
-    /// The name, digest and size.
-    #[serde(flatten)]
-    pub record: ImageRecord,
-    /// The digest of its manifest; `None` if the image did not come from a registry.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub manifest: Option<String>,
-    /// A description of the program's kind, such as a command or an HTTP service.
-    pub world: String,
-    /// The interfaces or functions that it exports.
-    pub exports: Vec<String>,
-    /// The interfaces that it imports.
-    pub imports: Vec<String>,
-    /// The imports that the node lacks; a call of one fails. Empty for an [`ImageDirectory`], which
-    /// does not know the node's interfaces.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub missing_imports: Vec<String>,
-    /// The size of its compiled code in bytes; 0 if it is not compiled yet, or compiled only in
-    /// memory.
-    pub compiled_size: u64,
 }
 
 #[cfg(feature = "wasm")]

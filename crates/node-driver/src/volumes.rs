@@ -19,10 +19,11 @@ use coracle_api::storage::{FOLDER, attribute};
 use coracle_disk::folders::{create_private_dir, remove_dir};
 use coracle_disk::remove_durably;
 use coracle_engine::member_controller::{FolderCall, Found, MoveCall, VolumeFolders, VolumeMoves};
-use coracle_peers::transfer::{self, Chunks, Link, VOLUME_FILES, blocking};
+use coracle_peers::transfer::{self, Chunks, Link, blocking};
 use coracle_replica::reconciler::Reconciler;
+use coracle_routes::table::{ReadVolume, UploadVolume};
+use coracle_routes::types::{TransferParameters, UploadParameters};
 use futures_util::{TryFutureExt as _, stream};
-use http::Method;
 use tempfile::TempDir;
 
 use crate::claims::{
@@ -35,8 +36,6 @@ pub(crate) const STAGING: &str = "volumes-staging";
 const UPLOADS: &str = "volumes-uploads";
 const RESTORED: &str = "volumes-restored";
 
-/// The largest piece of a restore's upload.
-pub const UPLOAD_PIECE_BYTES_MAX: usize = 1 << 20;
 /// How long an abandoned upload stays. The next upload or start removes it after that.
 const UPLOAD_KEPT: Duration = Duration::from_hours(24);
 
@@ -161,15 +160,12 @@ impl Volumes {
     /// The archive of a volume's files on its node.
     pub async fn files(&self, node: &str, name: &str) -> Result<Chunks, String> {
         if self.link.remote.has(node) {
-            return self
-                .link
-                .ask(
-                    node,
-                    (Method::GET, VOLUME_FILES),
-                    &[("name", name)],
-                    Bytes::new(),
-                )
-                .await;
+            let volume = TransferParameters {
+                node: node.to_owned(),
+                name: name.to_owned(),
+                checksum: None,
+            };
+            return self.link.ask(node, ReadVolume, &volume, Bytes::new()).await;
         }
         let folders = self.folders(node)?;
         self.link.catch_up().await?;
@@ -207,11 +203,14 @@ impl Volumes {
         piece: Bytes,
     ) -> Result<(), String> {
         if self.link.remote.has(node) {
-            let offset = offset.to_string();
-            let query = [("upload", id), ("offset", offset.as_str())];
+            let place = UploadParameters {
+                node: node.to_owned(),
+                upload: id.to_owned(),
+                offset: Some(offset),
+            };
             return self
                 .link
-                .ask(node, (Method::PUT, VOLUME_FILES), &query, piece)
+                .ask(node, UploadVolume, &place, piece)
                 .await
                 .map(drop);
         }

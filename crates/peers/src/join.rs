@@ -16,10 +16,6 @@ use coracle_raft::MemberId;
 use coracle_replica::member_file::WorkerCertificates;
 use serde::{Deserialize, Serialize};
 
-/// Where the authority's certificate is read, and where a machine asks to join.
-pub const CA_PATH: &str = "/coracle/v1/ca";
-pub const JOIN_PATH: &str = "/coracle/v1/join";
-
 /// A machine's request to join.
 #[derive(Debug, Deserialize, Serialize)]
 pub struct Application {

@@ -8,8 +8,8 @@ use std::io::{
 use std::sync::Arc;
 
 use bytes::Bytes;
-use coracle_api::codec::percent;
 use coracle_replica::replica::Replica;
+use coracle_routes::Operation;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{
     BoxStream, {self},
@@ -19,11 +19,6 @@ use http::Method;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio_util::io::{StreamReader, SyncIoBridge};
-
-/// The routes at which members serve each other.
-pub const IMAGE_OFFER: &str = "/coracle/v1/images/offer";
-pub const IMAGE_CONTENTS: &str = "/coracle/v1/images/contents";
-pub const VOLUME_FILES: &str = "/coracle/v1/volumes/files";
 
 /// The size of the chunks that a thread writes, and how many may wait for their reader.
 const CHUNK_BYTES: usize = 256 << 10;
@@ -59,23 +54,17 @@ pub struct Link {
 }
 
 impl Link {
-    /// Sends a request to the member of a node on another machine. The query also gets the node's
-    /// name.
-    pub fn ask(
+    /// Sends a request to the member of a node on another machine. The parameters name that node
+    /// too.
+    pub fn ask<O: Operation>(
         &self,
         node: &str,
-        (method, route): (Method, &str),
-        query: &[(&str, &str)],
+        operation: O,
+        parameters: &O::Parameters,
         body: Bytes,
     ) -> BoxFuture<'static, Result<Chunks, String>> {
-        let pairs = query.iter().copied().chain([("node", node)]);
-        let pairs: Vec<String> = pairs
-            .map(|(key, value)| format!("{key}={}", percent::encode(value, "-._")))
-            .collect();
-        Arc::clone(&self.remote).ask(
-            node.to_owned(),
-            (method, format!("{route}?{}", pairs.join("&")), body),
-        )
+        let request = (O::ROUTE.method.clone(), operation.target(parameters), body);
+        Arc::clone(&self.remote).ask(node.to_owned(), request)
     }
 
     /// Waits until the member's view has every acknowledged write.

@@ -67,9 +67,12 @@ impl Effect {
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[must_use]
 pub struct Fault {
+    /// What happens to a selected request or event.
     effect: Effect,
+    /// The HTTP status code of an error.
     #[serde(skip_serializing_if = "Option::is_none")]
     code: Option<u16>,
+    /// How long a delay, or a fault of a watch, lasts.
     #[serde(skip_serializing_if = "Option::is_none")]
     seconds: Option<f64>,
     /// In a search, a fault of a watch also ends when the cluster is quiet after this many further
@@ -77,20 +80,28 @@ pub struct Fault {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[doc(hidden)]
     pub steps: Option<u32>,
+    /// Selects the authenticated user, before any impersonation.
     #[serde(skip_serializing_if = "Option::is_none")]
     user: Option<String>,
+    /// Selects user agents that begin with this.
     #[serde(skip_serializing_if = "Option::is_none")]
     user_agent: Option<String>,
+    /// Selects an RBAC verb or `write`; for a watch `added`, `modified` or `deleted`.
     #[serde(skip_serializing_if = "Option::is_none")]
     verb: Option<String>,
+    /// Selects a resource by any name that kubectl accepts.
     #[serde(skip_serializing_if = "Option::is_none")]
     resource: Option<String>,
+    /// Selects the objects of a namespace.
     #[serde(skip_serializing_if = "Option::is_none")]
     namespace: Option<String>,
+    /// Selects the objects with this name.
     #[serde(skip_serializing_if = "Option::is_none")]
     name: Option<String>,
+    /// The first selected request or event that gets the fault, counted from 1.
     #[serde(skip_serializing_if = "Option::is_none")]
     nth: Option<u64>,
+    /// How many in a row get the fault.
     #[serde(skip_serializing_if = "Option::is_none")]
     times: Option<u64>,
 }

@@ -14,12 +14,9 @@ use coracle_apiserver::{RequestLabels, TunnelSpec};
 use coracle_credentials::keyring::Credential;
 use coracle_engine::{Answer, Published as _, unavailable};
 use coracle_manifest::caller::Caller;
-use coracle_manifest::route;
-use coracle_manifest::run::Verb;
 use coracle_network::Ending;
 use coracle_network::tunnel::proxy::is_proxy;
-use coracle_node_driver::key_values;
-use coracle_peers::join::{CA_PATH, JOIN_PATH};
+use coracle_routes::{Found, Permission};
 use futures_util::future::{FutureExt as _, select_all};
 use futures_util::stream::StreamExt as _;
 use http::request::Parts;
@@ -33,6 +30,7 @@ use connections::Reserved;
 use fair::{Flow, Turn};
 use faults::Interception;
 use request_body::RequestBody;
+use routes::Incoming;
 use stall::{Movement, Moving};
 
 pub mod admin;
@@ -45,6 +43,7 @@ pub mod fair;
 pub mod faults;
 pub mod listen;
 pub mod request_body;
+mod routes;
 mod server;
 mod stall;
 pub mod upload;
@@ -90,16 +89,8 @@ pub struct Outside {
 /// Paths that the server answers under any load, because monitors rely on them.
 const ALWAYS_ANSWERED: [&str; 4] = ["/healthz", "/livez", "/readyz", "/version"];
 
-/// The paths that a worker serves to the user of its own machine.
-const ON_A_WORKER: [&str; 7] = [
-    "/healthz",
-    "/livez",
-    "/readyz",
-    "/version",
-    "/metrics",
-    "/coracle/v1/members/meet",
-    "/coracle/v1/shutdown",
-];
+/// The paths that a worker serves to the user of its own machine, beside some routes of the table.
+const ON_A_WORKER: [&str; 5] = ["/healthz", "/livez", "/readyz", "/version", "/metrics"];
 
 /// The router: one handler for everything, as paths are the API server's business.
 pub fn router(server: Arc<HttpServer>) -> axum::Router {
@@ -201,13 +192,16 @@ async fn serve(
     body: Body,
     audit_id: &str,
 ) -> Result<Response<Body>, Status> {
-    if !ON_A_WORKER.contains(&parts.uri.path()) && parts.extensions.get::<PassedOn>().is_none() {
+    let found = routes::find(parts, parts.uri.path());
+    let is_served_by_workers = ON_A_WORKER.contains(&parts.uri.path())
+        || found.is_some_and(|found| found.rules().is_served_by_workers);
+    if !is_served_by_workers && parts.extensions.get::<PassedOn>().is_none() {
         server.replica.check_is_full()?;
     }
-    if let CA_PATH | JOIN_PATH = parts.uri.path() {
+    if let Some(found) = found.filter(|found| found.rules().permission == Permission::Public) {
         let nobody = UserInfo::anonymous();
         let audited = Audited::begin(server, parts, audit_id, parts.uri.path(), &nobody).await;
-        let answered = let_in(server, parts, &nobody, body).await;
+        let answered = Box::pin(serve_public(server, parts, found, body)).await;
         return audited.ended(answered).await;
     }
     if let Some(file) = dashboard::files::respond(parts) {
@@ -240,10 +234,12 @@ async fn serve(
     };
     let path = decode_path(parts.uri.path())?;
     let mut audited = Audited::begin(server, parts, audit_id, &path, &user).await;
+    // The path may have had escapes, so the lookup above may have missed its row.
+    let found = routes::find(parts, &path);
     let credential = parts
         .extensions
         .get::<Credential>()
-        .filter(|_| !admin::REVOKING.contains(&path.as_str()));
+        .filter(|_| !found.is_some_and(|found| found.rules().may_revoke_caller));
     let revocation = futures_util::future::OptionFuture::from(
         credential.map(|it| server.api.keyring.revocation(it)),
     );
@@ -252,7 +248,7 @@ async fn serve(
     let answered = tokio::select! {
         biased;
         Some(revoked) = revocation => Err(revoked),
-        answered = answer(server, parts, (user, path), body, &mut audited) => answered,
+        answered = answer(server, parts, user, path, found, body, &mut audited) => answered,
     };
     audited.ended(answered).await
 }
@@ -287,17 +283,18 @@ fn authenticate(
 }
 
 /// Answers a joining machine, which has no user yet.
-async fn let_in(
-    server: &HttpServer,
+async fn serve_public(
+    server: &Arc<HttpServer>,
     parts: &Parts,
-    anonymous: &UserInfo,
+    found: Found,
     body: Body,
 ) -> Result<Response<Body>, Status> {
-    let flow = flow_of(server, parts, anonymous)?;
-    let mut body = RequestBody::admit(flow.as_ref(), body)?;
-    let asked = body.read(server, admin::USER_BYTES_MAX).await?;
-    let _turn = wait_for_turn(flow.as_ref()).await?;
-    admin::let_in(server, parts, &asked).await
+    let user = UserInfo::anonymous();
+    let flow = flow_of(server, parts, &user)?;
+    let body = RequestBody::admit(flow.as_ref(), body)?;
+    let path = parts.uri.path().to_owned();
+    let incoming = Incoming::new(server, parts, flow.as_ref(), path, user)?;
+    incoming.serve(found, body).await
 }
 
 /// The flow that a request counts for; `None` for a client in the process.
@@ -349,7 +346,9 @@ fn failed_check(server: &HttpServer, path: &str) -> Option<String> {
 async fn answer(
     server: &Arc<HttpServer>,
     parts: &mut Parts,
-    (user, path): (UserInfo, String),
+    user: UserInfo,
+    path: String,
+    found: Option<Found>,
     body: Body,
     audited: &mut Audited,
 ) -> Result<Response<Body>, Status> {
@@ -365,47 +364,16 @@ async fn answer(
     };
     let flow = flow.as_ref();
     let mut body = RequestBody::admit(flow, body)?;
-    if let Some(route) = path.strip_prefix(dashboard::ROUTES) {
-        let asked = body.read(server, dashboard::BODY_BYTES_MAX).await?;
-        let _turn = wait_for_turn(flow).await?;
-        return dashboard::serve(server, parts, route, &user, &asked).await;
+    if path == "/metrics" {
+        let incoming = Incoming::new(server, parts, flow, path, user)?;
+        return incoming.serve_metrics().await;
     }
-    if explain::PATHS.contains(&path.as_str()) {
-        let _turn = wait_for_turn(flow).await?;
-        return Box::pin(explain::serve(server, parts, &path, &user)).await;
-    }
-    // The reader of queries drops a pair that it cannot decode, and that pair may be `dryRun`.
-    let pairs = parts.uri.query().unwrap_or_default();
-    if path.starts_with("/coracle/")
-        && query(pairs).len() != pairs.split('&').filter(|pair| !pair.is_empty()).count()
-    {
-        return Err(Status::bad_request(
-            "the query is not percent-encoded UTF-8",
-        ));
-    }
-    if key_values::route::split(&path).is_some() {
-        return Box::pin(answer_keys(
-            server,
-            parts,
-            Request::new(method(&parts.method)?, path, user),
-            flow,
-            body,
-        ))
-        .await;
-    }
-    #[cfg(feature = "wasm")]
-    if coracle_node_driver::component::route::target_of(&path).is_some() {
-        return Box::pin(call(
-            server,
-            parts,
-            Request::new(method(&parts.method)?, path, user),
-            flow,
-            body,
-        ))
-        .await;
-    }
-    if let Some(verb) = Verb::of_path(&path) {
-        return Box::pin(answer_manifest(server, parts, (user, verb), flow, body)).await;
+    if path.starts_with("/coracle/") {
+        let incoming = Incoming::new(server, parts, flow, path, user)?;
+        return match found {
+            Some(found) => Box::pin(incoming.serve(found, body)).await,
+            None => incoming.refuse_unknown().await,
+        };
     }
     if parts.method == http::Method::GET
         && coracle_node_driver::usage::pages::OWN_PATHS.contains(&path.as_str())
@@ -417,11 +385,6 @@ async fn answer(
         request.headers = passed_headers(&parts.headers);
         check_head(server, &request).await?;
         return tunnel::node_metrics(server, node, &path, parts);
-    }
-    if path == "/metrics" || path.starts_with("/coracle/") {
-        // Only a client with rights over the whole cluster gets as far as the body.
-        let _turn = wait_for_turn(flow).await?;
-        return admin::serve(server, parts, &path, &user, &mut body).await;
     }
     let mut request = Request {
         method: method(&parts.method)?,
@@ -525,64 +488,6 @@ async fn answer(
     }
 }
 
-/// Reads or writes the guests' key-value store. A write may wait for its account's rate, so it
-/// holds no request slot.
-async fn answer_keys(
-    server: &HttpServer,
-    parts: &Parts,
-    mut request: Request,
-    flow: Option<&Flow>,
-    mut body: RequestBody,
-) -> Result<Response<Body>, Status> {
-    request.headers = passed_headers(&parts.headers);
-    request.query = query(parts.uri.query().unwrap_or_default());
-    let turn = wait_for_turn(flow).await?;
-    let operation = key_values::route::authorize(&server.api.key_values, &request).await?;
-    drop(turn);
-    let _permit = flow.map(Flow::stream).transpose()?;
-    let value = body
-        .read(server, coracle_key_value::VALUE_BYTES_MAX)
-        .await?;
-    key_values::route::respond(&server.api.key_values, operation, value)
-        .await
-        .map(body::plain)
-}
-
-/// Calls a function of a pod. The guest sets the pace, so the call counts as a stream and holds no
-/// request slot.
-#[cfg(feature = "wasm")]
-async fn call(
-    server: &HttpServer,
-    parts: &Parts,
-    mut request: Request,
-    flow: Option<&Flow>,
-    mut body: RequestBody,
-) -> Result<Response<Body>, Status> {
-    use coracle_node_driver::component::{remote, route};
-    // Any web page can make a browser post plain text, with the user's certificate or to
-    // `kubectl proxy`.
-    if parts.headers.contains_key("origin")
-        && header(&parts.headers, "content-type").as_deref() != Some("application/wave")
-    {
-        let message = "a browser must send a call as application/wave";
-        return Err(Status::failure(
-            415,
-            Some(coracle_api::Reason::UnsupportedMediaType),
-            message,
-        ));
-    }
-    request.headers = passed_headers(&parts.headers);
-    request.query = query(parts.uri.query().unwrap_or_default());
-    let turn = wait_for_turn(flow).await?;
-    server.replica.read().await?;
-    let client = route::authorize(server.reach(), &server.api.options, &request)?;
-    drop(turn);
-    let _permit = flow.map(Flow::stream).transpose()?;
-    route::respond(&client, &body.read(server, remote::CALL_BYTES_MAX).await?)
-        .await
-        .map(body::plain)
-}
-
 /// A user in the process, whose requests pass the router.
 pub fn caller(server: &Arc<HttpServer>, user: UserInfo) -> Caller {
     let mut extensions = http::Extensions::new();
@@ -595,62 +500,6 @@ pub fn caller(server: &Arc<HttpServer>, user: UserInfo) -> Caller {
         extensions,
         headers: HeaderMap::new(),
     }
-}
-
-/// Applies or deletes a whole manifest. The route needs no role, because each object becomes a
-/// request of the client's own.
-async fn answer_manifest(
-    server: &Arc<HttpServer>,
-    parts: &Parts,
-    (user, verb): (UserInfo, Verb),
-    flow: Option<&Flow>,
-    mut body: RequestBody,
-) -> Result<Response<Body>, Status> {
-    if user.name == UserInfo::anonymous().name {
-        check_head(
-            server,
-            &Request::new(Method::Post, verb.path(), user.clone()),
-        )
-        .await?;
-    }
-    let options = route::options(parts, query(parts.uri.query().unwrap_or_default()))?;
-    let text = body.read(server, route::MANIFEST_BYTES_MAX).await?;
-    // The objects' requests take slots of their own, so this one counts as a stream after the
-    // reading.
-    let turn = wait_for_turn(flow).await?;
-    let _permit = flow.map(Flow::stream).transpose()?;
-    let manifest = route::read(&text);
-    let length = text.len();
-    drop((text, turn));
-    let report = match manifest {
-        Ok(manifest) => {
-            body.count(length + route::size(&manifest))?;
-            let mut caller = caller(server, user);
-            if let Some(Outside { from, .. }) = parts.extensions.get() {
-                caller.extensions.insert(Outside {
-                    movement: Arc::default(),
-                    from: *from,
-                });
-            }
-            if let Some(credential) = parts.extensions.get::<Credential>() {
-                caller.extensions.insert(credential.clone());
-            }
-            let is_passed = |name: &str| name == "user-agent" || name.starts_with("impersonate-");
-            for (name, value) in parts
-                .headers
-                .iter()
-                .filter(|(name, _)| is_passed(name.as_str()))
-            {
-                caller.headers.append(name, value.clone());
-            }
-            route::run(&caller, verb, &options, &manifest).await
-        }
-        Err(report) => report,
-    };
-    Ok(body::respond(
-        route::respond(&report, accept(&parts.headers).as_deref()),
-        parts,
-    ))
 }
 
 /// Refuses an unauthorized request before reading its body. A refusal is judged again in a view

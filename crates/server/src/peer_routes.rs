@@ -142,7 +142,12 @@ async fn answer(
         #[cfg(feature = "wasm")]
         (Method::POST, "/call") => {
             use coracle_node_driver::component::remote;
-            let body = read_body(&server, request.into_body(), remote::CALL_BYTES_MAX).await?;
+            let body = read_body(
+                &server,
+                request.into_body(),
+                coracle_routes::table::CALL_BYTES_MAX,
+            )
+            .await?;
             Ok(Response::new(Body::from(
                 remote::answer(&server.reach(), &body).await,
             )))

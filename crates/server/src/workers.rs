@@ -12,9 +12,10 @@ use coracle_engine::worker::{
     ApiCall, Call, Feed, Item, Permitted, Position, VERSION, {self},
 };
 use coracle_engine::{Input, MemberRecord, Wants};
-use coracle_peers::transfer::{IMAGE_CONTENTS, IMAGE_OFFER, VOLUME_FILES};
 use coracle_peers::worker::{CALL, CALL_BYTES_MAX, FEED, Reply};
 use coracle_raft::MemberId;
+use coracle_routes::table::{ReadImage, RouteId};
+use coracle_routes::{Found, Operation as _};
 use coracle_runtime::{KeyValueError, canonical_image_name};
 use futures_util::{StreamExt as _, stream};
 use http::{Method, Request, header};
@@ -63,19 +64,20 @@ pub(super) async fn answer(
         .filter(|record| record.wants == Wants::Worker)
         .ok_or_else(refused)?;
     let pairs = crate::http::query(parts.uri.query().unwrap_or_default());
-    let [holder, name, checksum] = ["node", "name", "checksum"].map(|wanted| {
-        pairs
-            .iter()
-            .find(|(key, _)| key == wanted)
-            .map_or("", |(_, value)| value.as_str())
-    });
+    let path = parts.uri.path();
+    let route = coracle_routes::find(&parts.method, path, None).and_then(Found::id);
+    // The three transfers have the same parameters.
+    let wanted = ReadImage.parameters(path, &pairs);
+    let holder = &wanted.node;
+    let name = &wanted.name;
+    let checksum = wanted.checksum.as_deref().unwrap_or_default();
     let image = canonical_image_name(name)
         .ok()
         .filter(|image| worker::needs_image(&view, node, image));
     let is_moving = worker::receives_volume(&view, node, name);
     drop(view);
-    let transfer = match (&parts.method, parts.uri.path(), image) {
-        (&Method::POST, FEED, _) => {
+    let transfer = match (&parts.method, path, route, image) {
+        (&Method::POST, FEED, ..) => {
             return Ok(feed(
                 Arc::clone(server),
                 id,
@@ -83,7 +85,7 @@ pub(super) async fn answer(
                 replace_feed(),
             ));
         }
-        (&Method::POST, CALL, _) => {
+        (&Method::POST, CALL, ..) => {
             let asked = decode(&asked)?;
             // A write of keys may wait for its account's rate, so it holds no request slot.
             let _turn = Some(turn).filter(|_| !matches!(asked, Call::KeyValue(..)));
@@ -94,19 +96,19 @@ pub(super) async fn answer(
             let reply: Reply = (server.replica.view().revision(), answer);
             return Ok(wire::encode(&reply).into());
         }
-        (&Method::POST, IMAGE_OFFER, Some(image)) => server
+        (_, _, Some(RouteId::OfferImage), Some(image)) => server
             .api
             .copies()
             .offer(&image)
             .await
             .map(|()| Body::empty()),
-        (&Method::GET, IMAGE_CONTENTS, Some(image)) => server
+        (_, _, Some(RouteId::ReadImage), Some(image)) => server
             .api
             .copies()
             .contents(holder, &image, checksum)
             .await
             .map(Body::from_stream),
-        (&Method::GET, VOLUME_FILES, _) if is_moving => server
+        (_, _, Some(RouteId::ReadVolume), _) if is_moving => server
             .api
             .volumes()
             .files(holder, name)

@@ -3,8 +3,8 @@
 use coracle::Cluster;
 use coracle_api::UserInfo;
 use coracle_credentials::tls::CertificateRequest;
+use coracle_routes::types::UserRequest;
 use coracle_server::http::admin::{MASTERS, sign_user};
-use serde_json::json;
 
 use super::Internals as _;
 
@@ -14,8 +14,13 @@ async fn only_masters_sign_users_into_groups_of_the_system() {
     let server = cluster.server();
     let request = CertificateRequest::generate().unwrap().text;
     let sign = |client: &UserInfo, group: &str| {
-        let asked = json!({ "user": "joe", "group": group, "request": request }).to_string();
-        sign_user(&server, client, asked.as_bytes()).map_err(|status| status.code)
+        let asked = UserRequest {
+            user: Some("joe".into()),
+            group: Some(group.into()),
+            request: Some(request.clone()),
+            days: None,
+        };
+        sign_user(&server, client, &asked).map_err(|status| status.code)
     };
     let jane = UserInfo {
         name: "jane".into(),
@@ -24,7 +29,17 @@ async fn only_masters_sign_users_into_groups_of_the_system() {
     };
     assert_eq!(sign(&jane, MASTERS), Err(403));
     assert_eq!(sign(&jane, "system:nodes"), Err(403));
-    assert!(sign(&jane, "developers").unwrap()["certificate"].is_string());
-    assert!(sign(&UserInfo::admin("root"), MASTERS).unwrap()["certificate"].is_string());
+    assert!(
+        sign(&jane, "developers")
+            .unwrap()
+            .certificate
+            .contains("CERTIFICATE")
+    );
+    assert!(
+        sign(&UserInfo::admin("root"), MASTERS)
+            .unwrap()
+            .certificate
+            .contains("CERTIFICATE")
+    );
     cluster.shutdown().await;
 }

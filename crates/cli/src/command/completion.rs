@@ -8,6 +8,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use clap::Parser as _;
+use coracle_routes::Operation as _;
+use coracle_routes::table::{ListImages, ListMembers, ListTokens};
 
 use crate::args::{
     Args, Command, Image, ImageCommand, Members, MembersCommand, Shell, Token, TokenCommand, Which,
@@ -132,14 +134,15 @@ pub(crate) async fn names(words: &[String]) -> Result<()> {
 
 fn source(before: &[String], typed: &str) -> Option<Source> {
     use MembersCommand::{Promote, Remove, Start, Stop, TransferLeader};
-    let own = |which, list: &'static str, name| {
+    let own = |which, path, pointers| {
         Some(Source {
             which,
-            path: format!("/coracle/v1{list}"),
-            pointers: [list, name],
+            path,
+            pointers,
             prefix: String::new(),
         })
     };
+    let members = |which| own(which, ListMembers.target(&()), ["/members", "/name"]);
     match Args::try_parse_from(before.iter().map(String::as_str).chain([CURSOR]))
         .ok()?
         .command
@@ -154,16 +157,16 @@ fn source(before: &[String], typed: &str) -> Option<Source> {
                     | TransferLeader(one),
                 ),
             ..
-        }) if one.member == CURSOR => own(one.which, "/members", "/name"),
+        }) if one.member == CURSOR => members(one.which),
         Command::Kubeconfig(asked) if asked.server.as_deref() == Some(CURSOR) => {
-            own(asked.which, "/members", "/name")
+            members(asked.which)
         }
         Command::Image(Image {
             command: ImageCommand::Inspect { name, which } | ImageCommand::Rm { name, which },
-        }) if name == CURSOR => own(which, "/images", "/name"),
+        }) if name == CURSOR => own(which, ListImages.target(&()), ["/images", "/name"]),
         Command::Token(Token {
             command: TokenCommand::Revoke { token, which },
-        }) if token == CURSOR => own(which, "/tokens", "/id"),
+        }) if token == CURSOR => own(which, ListTokens.target(&()), ["/tokens", "/id"]),
         Command::Logs(logs) if logs.pod == CURSOR => objects(logs.which, "pod", &logs.namespace),
         Command::Why(why) if why.object.last()? == CURSOR => {
             match (&why.object[..], typed.split_once('/')) {

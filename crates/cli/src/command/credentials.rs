@@ -2,10 +2,8 @@
 //! ServiceAccount's, so it expires and can be revoked.
 
 use anyhow::{Context as _, Result, bail};
-use coracle::program::{
-    Verb, {self},
-};
-use coracle::{ApplyOptions, Manifest};
+use coracle::{ApplyOptions, Manifest, program};
+use coracle_routes::table::Apply;
 use http::Method;
 use serde_json::json;
 
@@ -41,15 +39,10 @@ pub(crate) async fn run(asked: Credentials) -> Result<()> {
     let entry = connection::entry(&asked.which).await?;
     let connection = Connection::to(&entry)?;
     if asked.service_account.is_none() {
-        let (path, body) = program::request(
-            Verb::Apply,
-            &Manifest::parse(ADMIN_MANIFEST)?,
-            &ApplyOptions::new(),
-        );
-        let (code, body) = connection
-            .send(Method::POST, &path, Some("application/json"), body)
-            .await?;
-        connection::answer(code, &body)
+        let manifest = Manifest::parse(ADMIN_MANIFEST)?;
+        let (parameters, body) = program::request(&manifest, &ApplyOptions::new());
+        let response = connection.call_unchecked(Apply, &parameters, &body).await?;
+        connection::check(&response)
             .with_context(|| format!("cannot create the ServiceAccount {ADMIN}"))?;
     }
     let path = format!(

@@ -4,10 +4,8 @@ use std::io::IsTerminal as _;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, Result, ensure};
-use http::Method;
-use kube::config::{Config, KubeConfigOptions, Kubeconfig};
-use serde::Deserialize;
-use serde_json::json;
+use coracle_routes::table::CreateLink;
+use coracle_routes::types::{LinkRequest, Links};
 
 use crate::args::Which;
 use crate::connection::{
@@ -31,16 +29,6 @@ pub(crate) struct Dashboard {
     which: Which,
 }
 
-/// The member's answer.
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct Offer {
-    links: Vec<String>,
-    link_seconds: u64,
-    user: String,
-    expires: String,
-}
-
 pub(crate) async fn run(dashboard: Dashboard) -> Result<()> {
     let is_name = |name: &str| {
         name.bytes()
@@ -51,21 +39,15 @@ pub(crate) async fn run(dashboard: Dashboard) -> Result<()> {
         "a namespace's name has letters, digits and '-' only"
     );
     let connection = connect(&dashboard.which).await?;
-    let asked = json!({ "seconds": dashboard.hours * 3600 });
-    let (_, offer) = connection
-        .json(
-            Method::POST,
-            "/coracle/v1/dashboard/links",
-            "application/json",
-            &asked,
-        )
-        .await?;
-    let Offer {
+    let request = LinkRequest {
+        seconds: Some(dashboard.hours * 3600),
+    };
+    let Links {
         links,
         link_seconds,
         user,
         expires,
-    } = serde_json::from_value(offer).context("the answer has no link")?;
+    } = connection.call(CreateLink, &(), &request).await?;
     let namespace = dashboard
         .namespace
         .map(|name| format!("&namespace={name}"))
@@ -96,15 +78,9 @@ async fn connect(which: &Which) -> Result<Connection> {
     if which.data_dir.is_none()
         && let path = kubeconfig::path(which.kubeconfig.as_deref())?
         && kubeconfig::find(&path)?.is_empty()
-        && let Ok(file) = Kubeconfig::read_from(&path)
-        && file.current_context.as_deref() == Some(kubeconfig::CONTEXT)
+        && let Some(endpoint) = kubeconfig::current_endpoint(&path)?
     {
-        let config = Config::from_custom_kubeconfig(file, &KubeConfigOptions::default()).await;
-        let mut config = config.with_context(|| format!("cannot use {}", path.display()))?;
-        config.default_retry = false;
-        return Ok(Connection::inside(
-            config.try_into().context("cannot create an HTTP client")?,
-        ));
+        return Connection::to_endpoints(vec![endpoint]);
     }
     connection::connect(which).await
 }

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
-use http::Method;
+use coracle_routes::table::Shutdown;
 
 use super::claims;
 use crate::args::Down;
@@ -87,10 +87,7 @@ pub(super) async fn stop(entry: &Entry, data_dir: Option<&Path>) -> Result<()> {
             return Ok(());
         }
     }
-    let (code, body) = connection
-        .send(Method::POST, "/coracle/v1/shutdown", None, Vec::new())
-        .await?;
-    connection::answer(code, &body)?;
+    connection.call(Shutdown, &(), &()).await?;
     until_gone(&connection).await?;
     if let Some(directory) = data_dir {
         // The process removes its containers after it has closed its API.

@@ -3,16 +3,14 @@
 use std::path::Path;
 
 use anyhow::{Context as _, Result};
-use coracle::program::{ImageDetails, ImageRecord};
-use http::Method;
+use coracle_routes::table::{ImportImage, InspectImage, ListImages, RemoveImage};
+use coracle_routes::types::{ImageDetails, ImageRecord, NameParameters};
 
 use crate::args::{ImageCommand, Which};
 use crate::connection::{
-    Connection, encode, {self},
+    Connection, {self},
 };
 use crate::terminal::{note, say};
-
-const PATH: &str = "/coracle/v1/images";
 
 pub(crate) async fn run(command: ImageCommand) -> Result<()> {
     match command {
@@ -44,13 +42,7 @@ pub(crate) async fn run(command: ImageCommand) -> Result<()> {
         }
         ImageCommand::Inspect { name, which } => {
             let found = match reach(&which).await? {
-                Some(connection) => {
-                    let answer = connection
-                        .get(&format!("{PATH}?name={}", encode(&name)))
-                        .await?;
-                    serde_json::from_value(answer)
-                        .context("the server's answer is not an image record")?
-                }
+                Some(connection) => connection.call(InspectImage, &named(&name), &()).await?,
                 None => store(&which)?.inspect(&name)?,
             };
             inspected(&found);
@@ -77,32 +69,18 @@ pub(crate) async fn run(command: ImageCommand) -> Result<()> {
 
 /// Gives a running cluster an image.
 pub(crate) async fn import(connection: &Connection, name: &str, file: &Path) -> Result<()> {
-    let path = format!("{PATH}?name={}", encode(name));
-    let (code, body) = connection
-        .send(
-            Method::PUT,
-            &path,
-            Some("application/octet-stream"),
-            read(file)?,
-        )
+    let image = named(name);
+    let response = connection
+        .call_unchecked(ImportImage, &image, &read(file)?.into())
         .await?;
-    if code != 200 {
-        let status: serde_json::Value = serde_json::from_slice(&body).unwrap_or_default();
-        let message = status["message"]
-            .as_str()
-            .unwrap_or("the server did not say why");
-        anyhow::bail!("cannot import {}: {message}", file.display());
-    }
-    imported(&serde_json::from_slice(&body).context("the server's answer is not an image record")?);
-    if let Some(warning) = serde_json::from_slice::<serde_json::Value>(&body)?["warning"].as_str() {
+    let result = connection::decode::<ImportImage>(response)
+        .with_context(|| format!("cannot import {}", file.display()))?;
+    imported(&result.record);
+    if let Some(warning) = result.warning {
         note(&format!("warning: {warning}"));
     }
     // Docker's images have no details, and the user may lack the right to read them.
-    let details = connection
-        .get(&path)
-        .await
-        .ok()
-        .and_then(|answer| serde_json::from_value::<ImageDetails>(answer).ok());
+    let details = connection.call(InspectImage, &image, &()).await.ok();
     if let Some(missing) = details
         .map(|details| details.missing_imports)
         .filter(|missing| !missing.is_empty())
@@ -117,22 +95,18 @@ pub(crate) async fn import(connection: &Connection, name: &str, file: &Path) -> 
 
 /// The images of a running member.
 pub(super) async fn stored(connection: &Connection) -> Result<Vec<ImageRecord>> {
-    serde_json::from_value(connection.get(PATH).await?["images"].take())
-        .context("the server's answer is not a list of images")
+    Ok(connection.call(ListImages, &(), &()).await?.images)
 }
 
 /// Removes an image and its compiled code from all nodes.
 pub(super) async fn remove(connection: &Connection, name: &str) -> Result<()> {
-    let path = format!("{PATH}?name={}", encode(name));
-    connection
-        .json(
-            Method::DELETE,
-            &path,
-            "application/json",
-            &serde_json::Value::Null,
-        )
-        .await
-        .map(drop)
+    connection.call(RemoveImage, &named(name), &()).await?;
+    Ok(())
+}
+
+fn named(name: &str) -> NameParameters {
+    let name = name.to_owned();
+    NameParameters { name }
 }
 
 /// The image of a Spin manifest; `None` for any other file.

@@ -3,13 +3,11 @@
 use std::io::IsTerminal as _;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail};
-use http::Method;
-use serde_json::Value;
+use anyhow::{Result, bail};
+use coracle_routes::table::ReplaceKeys;
+use coracle_routes::types::Member;
 
-use super::members::{
-    text, {self},
-};
+use super::members;
 use crate::args::{KeysCommand, Which};
 use crate::connection::{
     Connection, {self},
@@ -52,24 +50,11 @@ async fn replace(which: &Which, yes: bool) -> Result<()> {
     {
         bail!("nothing was done");
     }
-    let (_, answer) = connection
-        .json(
-            Method::POST,
-            "/coracle/v1/keys/replace",
-            "application/json",
-            &Value::Null,
-        )
-        .await?;
-    let field = |name: &str| {
-        answer[name]
-            .as_str()
-            .map(str::to_owned)
-            .context("the answer has no credentials")
-    };
+    let credentials = connection.call(ReplaceKeys, &(), &()).await?;
     let new = Entry {
         server: connection.server().to_owned(),
-        ca_certificate: field("caCertificate")?,
-        token: field("token")?,
+        ca_certificate: credentials.ca_certificate,
+        token: credentials.token,
         servers: Vec::new(),
     };
     say("The authorities, the key of ServiceAccounts and all tokens are replaced.");
@@ -80,7 +65,7 @@ async fn replace(which: &Which, yes: bool) -> Result<()> {
     }
     // A thief can let a machine join until the replacement, so only a later list is complete.
     let members = until_saved(&Connection::to(&new)?).await?;
-    let names: Vec<String> = members.iter().map(|member| text(&member["name"])).collect();
+    let names: Vec<&str> = members.iter().map(|member| member.name.as_str()).collect();
     if names.len() > 1 {
         say(&format!(
             "The new keys go to these members: {}.",
@@ -88,11 +73,7 @@ async fn replace(which: &Which, yes: bool) -> Result<()> {
         ));
         say("If one of them is lost or unknown, remove it and run this command again.");
     }
-    for (name, _) in names
-        .iter()
-        .zip(&members)
-        .filter(|(_, member)| member["hasKeys"] != true)
-    {
+    for Member { name, .. } in members.iter().filter(|member| !member.has_keys) {
         say(&format!(
             "{name} gets the new keys when it next reaches the cluster. Until then it accepts the old ones."
         ));
@@ -140,14 +121,14 @@ async fn update_contexts(which: &Which, old: &Entry, new: &Entry) -> Result<()> 
 }
 
 /// Waits until the running members have saved the keys. Returns all full members.
-async fn until_saved(connection: &Connection) -> Result<Vec<Value>> {
+async fn until_saved(connection: &Connection) -> Result<Vec<Member>> {
     let mut all = Vec::new();
     for _ in 0..LOOKS {
         all = members::read(connection).await?;
-        all.retain(members::is_full);
+        all.retain(Member::is_full);
         if all
             .iter()
-            .all(|member| member["hasKeys"] == true || member["status"].is_null())
+            .all(|member| member.has_keys || !member.is_running())
         {
             break;
         }

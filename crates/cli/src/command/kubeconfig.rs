@@ -2,7 +2,7 @@
 //! are kept beside it.
 
 use anyhow::{Result, bail};
-use serde_json::Value;
+use coracle_routes::types::Member;
 
 use crate::args::Kubeconfig;
 use crate::connection::{
@@ -38,32 +38,28 @@ pub(crate) async fn run(asked: Kubeconfig) -> Result<()> {
 }
 
 /// The server of a member, by its id, its name or an address that it has.
-fn find(members: &[Value], asked: &str) -> Result<String> {
+fn find(members: &[Member], asked: &str) -> Result<String> {
     let address = asked.trim_start_matches("https://").trim_end_matches('/');
-    let named = |member: &&Value| {
-        asked.parse::<u64>().is_ok_and(|id| member["id"] == id)
-            || member["name"] == asked
+    let named = |member: &&Member| {
+        asked.parse::<u64>().is_ok_and(|id| member.id == id)
+            || member.name == asked
             || addresses(member).any(|other| other == address || host(other) == Some(address))
     };
     let Some(member) = members.iter().find(named) else {
         bail!("no member is called {asked:?}; `coracle members` shows them")
     };
-    if !super::members::is_full(member) {
+    if !member.is_full() {
         bail!("{asked} is a worker, which serves no API");
     }
     let chosen = addresses(member).find(|other| *other == address || host(other) == Some(address));
     match chosen.or_else(|| addresses(member).next()) {
         Some(address) => Ok(format!("https://{address}")),
-        None => bail!("member {} has no address", member["id"]),
+        None => bail!("member {} has no address", member.id),
     }
 }
 
-fn addresses(member: &Value) -> impl Iterator<Item = &str> {
-    member["addresses"]
-        .as_array()
-        .into_iter()
-        .flatten()
-        .filter_map(Value::as_str)
+fn addresses(member: &Member) -> impl Iterator<Item = &str> {
+    member.addresses.iter().map(String::as_str)
 }
 
 fn host(address: &str) -> Option<&str> {
@@ -72,15 +68,19 @@ fn host(address: &str) -> Option<&str> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     #[test]
     fn a_member_is_found_by_id_name_or_address() {
+        let member = |id, name: &str, addresses: &[&str]| Member {
+            id,
+            name: name.into(),
+            addresses: addresses.iter().map(ToString::to_string).collect(),
+            ..Member::default()
+        };
         let members = [
-            json!({"id": 1, "name": "desk", "addresses": ["192.0.2.1:6443"]}),
-            json!({"id": 2, "name": "laptop", "addresses": ["192.0.2.2:6443", "198.51.100.2:6443"]}),
+            member(1, "desk", &["192.0.2.1:6443"]),
+            member(2, "laptop", &["192.0.2.2:6443", "198.51.100.2:6443"]),
         ];
         for (asked, server) in [
             ("1", "https://192.0.2.1:6443"),

@@ -5,13 +5,13 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
 use clap::{Args, Subcommand};
-use coracle::api::codec::percent;
-use http::Method;
-use serde_json::Value;
+use coracle_routes::table::{ClearBucket, DeleteValue, GetValue, ListBuckets, ListKeys, SetValue};
+use coracle_routes::types::{BucketParameters, KeyParameters, NamespaceParameters};
+use serde_json::json;
 
 use crate::args::{Output, Which};
 use crate::connection::{
-    answer, {self},
+    Connection, {self},
 };
 use crate::terminal::{data, note, say, table, write};
 
@@ -93,78 +93,84 @@ pub(crate) async fn run(kv: Kv) -> Result<()> {
             bucket: None,
             output,
             owner,
-        } => {
-            let mut list: Value =
-                serde_json::from_slice(&owner.send(Method::GET, "", Vec::new()).await?)?;
-            let items = list["items"]
-                .as_array_mut()
-                .context("the server's answer is not a list")?;
-            items.retain(|item| {
-                owner
-                    .service_account
-                    .as_ref()
-                    .is_none_or(|name| item["serviceAccount"] == **name)
-            });
-            match output {
-                Some(output) => data(output, &[list]),
-                None if items.is_empty() => {
-                    note(&format!("No keys found in namespace {}.", owner.namespace));
-                }
-                None => {
-                    let text = |value: &Value| {
-                        value
-                            .as_str()
-                            .map_or_else(|| value.to_string(), str::to_owned)
-                    };
-                    let row = |item: &Value| {
-                        ["serviceAccount", "bucket", "keys", "bytes"].map(|name| text(&item[name]))
-                    };
-                    let titles = ["SERVICEACCOUNT", "BUCKET", "KEYS", "BYTES"].map(str::to_owned);
-                    table(
-                        &std::iter::once(titles)
-                            .chain(items.iter().map(row))
-                            .collect::<Vec<_>>(),
-                    );
-                }
-            }
-        }
+        } => list_buckets(&owner, output).await?,
         Command::List {
             bucket: Some(bucket),
             output,
             owner,
-        } => {
-            let list = owner.keys(Method::GET, &bucket).await?;
-            let keys = list["keys"]
-                .as_array()
-                .into_iter()
-                .flatten()
-                .filter_map(Value::as_str);
-            match output {
-                Some(output) => data(output, std::slice::from_ref(&list)),
-                // A guest chose the keys, and its control characters must not reach a terminal.
-                None => keys.for_each(|key| {
-                    say(&if key.contains(char::is_control) {
-                        format!("{key:?}")
-                    } else {
-                        key.to_owned()
-                    });
-                }),
-            }
+        } => list_keys(&owner, &bucket, output).await?,
+        Command::Get(key) => {
+            let connection = key.owner.connect().await?;
+            write(&connection.call(GetValue, &key.parameters(), &()).await?);
         }
-        Command::Get(key) => _ = write(&key.send(Method::GET, Vec::new()).await?),
         Command::Set { key, value, file } => {
             let value = file.map_or_else(
                 || Ok(value.unwrap_or_default().into_bytes()),
                 |file| read(&file),
             )?;
-            key.send(Method::PUT, value).await?;
+            let connection = key.owner.connect().await?;
+            connection
+                .call(SetValue, &key.parameters(), &value.into())
+                .await?;
         }
-        Command::Delete(key) => _ = key.send(Method::DELETE, Vec::new()).await?,
+        Command::Delete(key) => {
+            let connection = key.owner.connect().await?;
+            connection.call(DeleteValue, &key.parameters(), &()).await?;
+        }
         Command::Clear { bucket, owner } => {
-            say(&format!(
-                "Keys deleted: {}",
-                owner.keys(Method::DELETE, &bucket).await?["deleted"]
-            ));
+            let connection = owner.connect().await?;
+            let cleared = connection
+                .call(ClearBucket, &owner.bucket(&bucket), &())
+                .await?;
+            say(&format!("Keys deleted: {}", cleared.deleted));
+        }
+    }
+    Ok(())
+}
+
+async fn list_buckets(owner: &Owner, output: Option<Output>) -> Result<()> {
+    let namespace = NamespaceParameters {
+        namespace: owner.namespace.clone(),
+    };
+    let connection = owner.connect().await?;
+    let mut list = connection.call(ListBuckets, &namespace, &()).await?;
+    if let Some(name) = &owner.service_account {
+        list.items.retain(|item| item.service_account == *name);
+    }
+    if let Some(output) = output {
+        data(output, &[json!(list)]);
+    } else if list.items.is_empty() {
+        note(&format!("No keys found in namespace {}.", owner.namespace));
+    } else {
+        let mut rows = vec![["SERVICEACCOUNT", "BUCKET", "KEYS", "BYTES"].map(str::to_owned)];
+        for item in list.items {
+            rows.push([
+                item.service_account,
+                item.bucket,
+                item.keys.to_string(),
+                item.bytes.to_string(),
+            ]);
+        }
+        table(&rows);
+    }
+    Ok(())
+}
+
+async fn list_keys(owner: &Owner, bucket: &str, output: Option<Output>) -> Result<()> {
+    let connection = owner.connect().await?;
+    let list = connection
+        .call(ListKeys, &owner.bucket(bucket), &())
+        .await?;
+    if let Some(output) = output {
+        data(output, &[json!(list)]);
+        return Ok(());
+    }
+    for key in list.keys {
+        // A guest chose the keys, and its control characters must not reach a terminal.
+        if key.contains(char::is_control) {
+            say(&format!("{key:?}"));
+        } else {
+            say(&key);
         }
     }
     Ok(())
@@ -183,47 +189,28 @@ fn read(file: &Path) -> Result<Vec<u8>> {
     Ok(value)
 }
 
-fn encode(text: &str) -> String {
-    percent::encode(text, "-._:")
-}
-
 impl Key {
-    async fn send(&self, method: Method, value: Vec<u8>) -> Result<Vec<u8>> {
-        let path = format!(
-            "{}/value?key={}",
-            self.owner.bucket(&self.bucket),
-            encode(&self.name)
-        );
-        self.owner.send(method, &path, value).await
+    fn parameters(&self) -> KeyParameters {
+        let bucket = self.owner.bucket(&self.bucket);
+        KeyParameters {
+            namespace: bucket.namespace,
+            service_account: bucket.service_account,
+            bucket: bucket.bucket,
+            key: Some(self.name.clone()),
+        }
     }
 }
 
 impl Owner {
-    fn bucket(&self, bucket: &str) -> String {
-        format!(
-            "/{}/{}",
-            encode(self.service_account.as_deref().unwrap_or("default")),
-            encode(bucket)
-        )
+    fn bucket(&self, bucket: &str) -> BucketParameters {
+        BucketParameters {
+            namespace: self.namespace.clone(),
+            service_account: self.service_account.as_deref().unwrap_or("default").into(),
+            bucket: bucket.to_owned(),
+        }
     }
 
-    async fn keys(&self, method: Method, bucket: &str) -> Result<Value> {
-        Ok(serde_json::from_slice(
-            &self
-                .send(method, &format!("{}/keys", self.bucket(bucket)), Vec::new())
-                .await?,
-        )?)
-    }
-
-    async fn send(&self, method: Method, below: &str, body: Vec<u8>) -> Result<Vec<u8>> {
-        let path = format!(
-            "/coracle/v1/namespaces/{}/keyvalues{below}",
-            encode(&self.namespace)
-        );
-        let connection = connection::connect(&self.which).await?;
-        let (code, body) = connection
-            .send(method, &path, Some("application/octet-stream"), body)
-            .await?;
-        answer(code, &body).map(|_| body)
+    async fn connect(&self) -> Result<Connection> {
+        connection::connect(&self.which).await
     }
 }

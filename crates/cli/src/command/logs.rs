@@ -2,11 +2,9 @@
 //! beside.
 
 use anyhow::{Context as _, Result};
-use coracle::api::Registry;
 use coracle::api::json::items;
 use coracle::api::typed::{ContainerStatus, Pod};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
-use serde_json::json;
+use coracle::api::{LabelSelector, Registry};
 
 use crate::args::Logs;
 use crate::connection::{
@@ -58,14 +56,7 @@ async fn pod_of(connection: &Connection, namespace: &str, object: &str) -> Resul
     let selector = found["spec"]
         .get("selector")
         .with_context(|| format!("{object} selects no pods"))?;
-    let selector = if version == "v1" {
-        json!({"matchLabels": selector})
-    } else {
-        selector.clone()
-    };
-    let selector =
-        kube::core::Selector::try_from(serde_json::from_value::<LabelSelector>(selector)?)?
-            .to_string();
+    let selector = LabelSelector::of_workload(selector)?.to_string();
     let pods = connection
         .get(&format!(
             "/api/v1/namespaces/{namespace}/pods?labelSelector={}",

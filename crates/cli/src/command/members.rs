@@ -4,8 +4,11 @@ use std::io::IsTerminal as _;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
-use http::Method;
-use serde_json::Value;
+use coracle_routes::table::{
+    GetStatus, ListMembers, PromoteMember, RemoveMember, StartMember, StopMember, TransferLeader,
+};
+use coracle_routes::types::{Member, MemberList, MemberParameters, MemberStatus, StatusParameters};
+use coracle_routes::{NoBody, Operation};
 
 use super::claims;
 use crate::args::{Members, MembersCommand, OneMember, Which};
@@ -17,7 +20,6 @@ use crate::terminal::{
     note, say, table, {self},
 };
 
-const PATH: &str = "/coracle/v1/members";
 /// All Secrets but the join tokens, which `keys replace` ends; and how many of them a removal
 /// lists.
 const SECRETS: &str = "/api/v1/secrets?fieldSelector=type%21%3Dbootstrap.kubernetes.io/token";
@@ -39,11 +41,11 @@ pub(crate) async fn run(members: Members) -> Result<()> {
             let which = one.which;
             warn_of_stop(&connection::connect(&which).await?, id).await?;
             change(
-                "stop",
+                StopMember,
                 id,
                 &which,
                 &format!("member {id} did not stop"),
-                |member| member["status"].is_null(),
+                |member| !member.is_running(),
             )
             .await?;
             say(&format!("Member {id} is stopped."));
@@ -56,11 +58,11 @@ pub(crate) async fn run(members: Members) -> Result<()> {
             let id = id_of(&one).await?;
             let which = one.which;
             change(
-                "start",
+                StartMember,
                 id,
                 &which,
                 &format!("member {id} did not start"),
-                |member| !member["status"].is_null(),
+                Member::is_running,
             )
             .await?;
             say(&format!("Member {id} runs."));
@@ -78,21 +80,23 @@ async fn switch_hint(stopped: u64, which: &Which) -> Option<String> {
         .into_iter()
         .find(|(_, entry)| entry.ca_certificate == cluster.ca_certificate)?;
     let members = read(&Connection::to(&cluster).ok()?).await.ok()?;
-    let addresses =
-        members.iter().find(|member| member["id"] == stopped)?["addresses"].as_array()?;
+    let addresses = &members
+        .iter()
+        .find(|member| member.id == stopped)?
+        .addresses;
     let is_listed = addresses
         .iter()
-        .any(|address| address.as_str() == entry.server.strip_prefix("https://"));
+        .any(|address| Some(address.as_str()) == entry.server.strip_prefix("https://"));
     // The kubeconfig may reach the member by an address that the list lacks, such as loopback.
     if !is_listed && Connection::to_one(&entry).ok()?.is_alive().await {
         return None;
     }
     let other = members
         .iter()
-        .find(|member| member["id"] != stopped && is_full(member) && !member["status"].is_null())?;
+        .find(|member| member.id != stopped && member.is_full() && member.is_running())?;
     Some(format!(
         "kubectl's context {context:?} uses {}, which is down. `coracle kubeconfig --server {}` switches to a member that runs.",
-        entry.server, other["id"]
+        entry.server, other.id
     ))
 }
 
@@ -104,8 +108,8 @@ async fn id_of(one: &OneMember) -> Result<u64> {
     let members = read(&connection::connect(&one.which).await?).await?;
     let id = members
         .iter()
-        .find(|member| member["name"] == one.member)
-        .and_then(|member| member["id"].as_u64());
+        .find(|member| member.name == one.member)
+        .map(|member| member.id);
     id.with_context(|| {
         format!(
             "no member is called {:?}; `coracle members` shows them",
@@ -115,8 +119,11 @@ async fn id_of(one: &OneMember) -> Result<u64> {
 }
 
 async fn list(which: &Which) -> Result<()> {
-    let list = connection::connect(which).await?.get(PATH).await?;
-    let members = list["members"].as_array().cloned().unwrap_or_default();
+    let connection = connection::connect(which).await?;
+    let MemberList {
+        members,
+        feature_level,
+    } = connection.call(ListMembers, &(), &()).await?;
     if members.is_empty() {
         say(
             "The cluster has one member. Other machines can join once it listens at an address that they reach: `coracle up --listen 0.0.0.0:6443`.",
@@ -125,7 +132,7 @@ async fn list(which: &Which) -> Result<()> {
     }
     let commit = members
         .iter()
-        .filter_map(|member| member["status"]["commit"].as_u64())
+        .filter_map(|member| Some(member.raft()?.commit))
         .max()
         .unwrap_or(0);
     let titles = [
@@ -136,39 +143,31 @@ async fn list(which: &Which) -> Result<()> {
         .chain(members.iter().map(|member| row(member, commit)))
         .collect();
     table(&rows);
-    if !members
-        .iter()
-        .any(|member| member["status"]["role"] == "Leader")
-    {
+    if !members.iter().any(Member::is_leader) {
         say(
             "The cluster has no leader and accepts no writes. A majority of the voters must run and reach each other.",
         );
         say("If they are lost for good, `coracle status` shows how to recover.");
     }
-    if let Some(line) = upgrade(&members, list["featureLevel"].as_u64()) {
+    if let Some(line) = upgrade(&members, feature_level) {
         say(&line);
     }
     Ok(())
 }
 
 /// The note to print while members of two versions work together.
-fn upgrade(members: &[Value], cluster: Option<u64>) -> Option<String> {
+fn upgrade(members: &[Member], cluster: u32) -> Option<String> {
     let newest = members
         .iter()
-        .filter_map(|member| member["featureLevel"].as_u64())
+        .filter_map(|member| member.feature_level)
         .max()?;
-    let is_older = |member: &&Value| {
-        member["featureLevel"]
-            .as_u64()
-            .is_none_or(|level| level < newest)
-    };
-    let older: Vec<String> = members
+    let older: Vec<&str> = members
         .iter()
-        .filter(|member| is_full(member))
-        .filter(is_older)
-        .map(|member| text(&member["name"]))
+        .filter(|member| member.is_full())
+        .filter(|member| member.feature_level.is_none_or(|level| level < newest))
+        .map(|member| member.name.as_str())
         .collect();
-    (cluster < Some(newest)).then(|| {
+    (cluster < newest).then(|| {
         if older.is_empty() {
             return format!("All members understand feature level {newest}, which the cluster is about to use.");
         }
@@ -177,103 +176,87 @@ fn upgrade(members: &[Value], cluster: Option<u64>) -> Option<String> {
     })
 }
 
-/// Whether a member has the keys and serves the API.
-pub(super) fn is_full(member: &Value) -> bool {
-    member["wants"] != "Worker"
-}
-
 /// The servers of all full members.
-pub(super) fn servers(members: &[Value]) -> Vec<String> {
+pub(super) fn servers(members: &[Member]) -> Vec<String> {
     let first = members
         .iter()
-        .filter(|member| is_full(member))
-        .filter_map(|member| member["addresses"][0].as_str());
+        .filter(|member| member.is_full())
+        .filter_map(|member| member.addresses.first());
     first.map(|address| format!("https://{address}")).collect()
 }
 
-pub(super) async fn read(connection: &Connection) -> Result<Vec<Value>> {
-    Ok(connection.get(PATH).await?["members"]
-        .as_array()
-        .cloned()
-        .unwrap_or_default())
+pub(super) async fn read(connection: &Connection) -> Result<Vec<Member>> {
+    Ok(connection.call(ListMembers, &(), &()).await?.members)
 }
 
-fn row(member: &Value, commit: u64) -> [String; 8] {
-    let status = &member["status"];
-    let number = |value: &Value| {
-        value
-            .as_u64()
-            .map_or_else(|| "-".into(), |number| number.to_string())
+/// A member's row in the list. `commit` is the highest commit index of any member.
+fn row(member: &Member, commit: u64) -> [String; 8] {
+    let role = match &member.status {
+        Some(MemberStatus::Raft(raft)) => format!("{:?}", raft.role).to_lowercase(),
+        Some(MemberStatus::Worker(_)) => "worker".into(),
+        None => "down".into(),
     };
-    let applied = status["applied"].as_u64();
+    let raft = member.raft();
     [
-        number(&member["id"]),
-        text(&member["name"]),
-        if status.is_null() {
-            "down".into()
-        } else {
-            text(&status["role"]).to_lowercase()
-        },
-        number(&status["term"]),
-        number(&status["commit"]),
-        applied.map_or_else(
-            || "-".into(),
-            |applied| commit.saturating_sub(applied).to_string(),
-        ),
-        text(&member["version"]),
-        text(&member["addresses"][0]),
+        member.id.to_string(),
+        member.name.clone(),
+        role,
+        cell(raft.map(|raft| raft.term)),
+        cell(raft.map(|raft| raft.commit)),
+        cell(raft.map(|raft| commit.saturating_sub(raft.applied))),
+        cell(member.version.as_ref()),
+        cell(member.addresses.first()),
     ]
 }
 
-pub(super) fn text(value: &Value) -> String {
-    value.as_str().unwrap_or("-").to_owned()
+fn cell(value: Option<impl ToString>) -> String {
+    value.map_or_else(|| "-".into(), |value| value.to_string())
 }
 
 async fn transfer(id: u64, which: &Which) -> Result<()> {
     let why = format!(
         "member {id} did not become the leader; `coracle members` shows whether it runs and how far it is behind"
     );
-    change("transfer-leader", id, which, &why, |member| {
-        member["status"]["role"] == "Leader"
-    })
-    .await?;
+    change(TransferLeader, id, which, &why, Member::is_leader).await?;
     say(&format!("Member {id} leads."));
     Ok(())
 }
 
 /// Whether a leader has a majority of running voters. A leader keeps its role for an election
 /// timeout after it has lost them.
-fn has_majority(members: &[Value]) -> bool {
-    let runs = |id: &&Value| {
+fn has_majority(members: &[Member]) -> bool {
+    let is_running = |id| {
         members
             .iter()
-            .any(|member| member["id"] == **id && !member["status"].is_null())
+            .any(|member| member.id == id && member.is_running())
     };
-    let leaders = members
-        .iter()
-        .map(|member| &member["status"])
-        .filter(|status| status["role"] == "Leader");
-    let mut groups = leaders.filter_map(|status| status["membership"]["voters"].as_array());
-    groups.any(|voters| voters.iter().filter(runs).count() > voters.len() / 2)
+    let leaders = members.iter().filter(|member| member.is_leader());
+    leaders.filter_map(Member::membership).any(|group| {
+        let running = group.voters.iter().filter(|voter| is_running(voter.0));
+        running.count() > group.voters.len() / 2
+    })
+}
+
+/// Whether the member that answers has no data directory.
+async fn is_in_memory(connection: &Connection) -> bool {
+    let parameters = StatusParameters {
+        namespace: "default".into(),
+    };
+    let status = connection.call(GetStatus, &parameters, &()).await;
+    let machine = status.ok().and_then(|status| status.machine);
+    machine.is_some_and(|machine| machine.data_dir.is_none())
 }
 
 /// Lists the claims that a stop destroys: a member in memory has only temporary volumes.
 async fn warn_of_stop(connection: &Connection, id: u64) -> Result<()> {
     let members = read(connection).await?;
-    let Some(member) = members.iter().find(|member| member["id"] == id) else {
+    let Some(member) = members.iter().find(|member| member.id == id) else {
         return Ok(());
     };
-    let is_in_memory =
-        |status: Value| status["machine"].is_object() && status["machine"]["dataDir"].is_null();
     // Without a majority a list would only wait.
     if has_majority(&members) {
-        let claims = claims::local(connection, member["name"].as_str()).await;
-        if !claims.is_empty()
-            && connection
-                .get("/coracle/v1/status?namespace=default")
-                .await
-                .is_ok_and(is_in_memory)
-        {
+        let claims = claims::local(connection, Some(&member.name)).await;
+        if !claims.is_empty() && is_in_memory(connection).await {
             claims::warn(
                 "The member is in memory, so its stop destroys the files of these claims:",
                 &claims,
@@ -286,15 +269,15 @@ async fn warn_of_stop(connection: &Connection, id: u64) -> Result<()> {
 /// Lists the claims and pods that a removal puts at risk. Returns whether there are any.
 async fn warn_of_removal(connection: &Connection, id: u64) -> Result<bool> {
     let members = read(connection).await?;
-    let Some(member) = members.iter().find(|member| member["id"] == id) else {
+    let Some(member) = members.iter().find(|member| member.id == id) else {
         return Ok(false);
     };
-    let node = text(&member["name"]);
+    let node = &member.name;
     let heading = format!(
         "The only copy of these claims is on {node}. After the removal their pods cannot start:"
     );
-    let has_claims = claims::warn(&heading, &claims::local(connection, Some(&node)).await);
-    if !member["status"].is_null() {
+    let has_claims = claims::warn(&heading, &claims::local(connection, Some(node)).await);
+    if member.is_running() {
         if has_claims {
             note(
                 "To keep them available, move each one first: coracle volume move CLAIM -n NAMESPACE --to NODE",
@@ -330,13 +313,13 @@ async fn remove(id: u64, which: &Which, yes: bool) -> Result<()> {
     }
     // The removal may revoke this command's own token.
     let secrets = claims::items(&connection, SECRETS, "Secrets").await;
-    let removal = ask(&connection, "remove", id).await?;
-    if removal["isNodeDeleted"] == false {
+    let removal = connection.call(RemoveMember, &named(id), &()).await?;
+    if !removal.is_node_deleted {
         note(
             "Its Node or some of its pods are not deleted yet. The members keep trying, and log any refusal.",
         );
     }
-    let is_done = if removal["revokesClient"] == true {
+    let is_done = if removal.revokes_client {
         note("This command used the member's own token, which is revoked now.");
         true
     } else {
@@ -349,17 +332,12 @@ async fn remove(id: u64, which: &Which, yes: bool) -> Result<()> {
             "Member {id} will be removed as soon as a majority of the voters runs."
         ));
     }
-    for token in removal["revokedTokens"]
-        .as_array()
-        .into_iter()
-        .flatten()
-        .map(text)
-    {
+    for token in &removal.revoked_tokens {
         note(&format!(
             "Join token {token} is revoked, because the member created it or joined with it."
         ));
     }
-    if removal["hasKeys"] == true {
+    if removal.has_keys {
         note(
             "The machine's disk has the cluster's keys. If it is lost or not yours any more, run on a member: coracle keys replace",
         );
@@ -378,15 +356,9 @@ async fn remove(id: u64, which: &Which, yes: bool) -> Result<()> {
             &names,
         );
     }
-    let used: Vec<String> = removal["secrets"]
-        .as_array()
-        .into_iter()
-        .flatten()
-        .map(text)
-        .collect();
     claims::warn(
         "The worker's pods used these Secrets. If the machine is lost, change their values:",
-        &used,
+        &removal.secrets,
     );
     Ok(())
 }
@@ -395,20 +367,11 @@ async fn remove(id: u64, which: &Which, yes: bool) -> Result<()> {
 async fn has_left(connection: &Connection, id: u64) -> Result<bool> {
     for _ in 0..LOOKS {
         let members = read(connection).await?;
-        let group = members
-            .iter()
-            .map(|member| &member["status"]["membership"])
-            .find(|group| group.is_object());
-        let lists =
-            ["voters", "learners", "outgoing"].map(|list| group.map(|group| group[list].clone()));
-        let holds = |list: &Option<Value>| {
-            list.iter()
-                .filter_map(Value::as_array)
-                .flatten()
-                .any(|member| *member == id)
-        };
-        if group.is_some() && !lists.iter().any(holds) {
-            return Ok(true);
+        if let Some(group) = members.iter().find_map(Member::membership) {
+            let lists = [&group.voters, &group.learners, &group.outgoing];
+            if lists.into_iter().flatten().all(|member| member.0 != id) {
+                return Ok(true);
+            }
         }
         tokio::time::sleep(INTERVAL).await;
     }
@@ -417,15 +380,13 @@ async fn has_left(connection: &Connection, id: u64) -> Result<bool> {
 
 async fn promote(id: u64, which: &Which) -> Result<()> {
     let connection = connection::connect(which).await?;
-    ask(&connection, "promote", id).await?;
+    connection.call(PromoteMember, &named(id), &()).await?;
     for _ in 0..LOOKS * 2 {
         let members = read(&connection).await?;
-        let groups = members
-            .iter()
-            .map(|member| &member["status"]["membership"]["voters"]);
+        let groups = members.iter().filter_map(Member::membership);
         if let Some(voters) = groups
-            .filter_map(Value::as_array)
-            .find(|voters| voters.iter().any(|voter| *voter == id))
+            .map(|group| &group.voters)
+            .find(|voters| voters.iter().any(|voter| voter.0 == id))
         {
             say(&format!("Member {id} votes."));
             if voters.len().is_multiple_of(2) {
@@ -448,20 +409,20 @@ async fn promote(id: u64, which: &Which) -> Result<()> {
 
 /// Asks for a change, and waits until the member is as wanted.
 async fn change(
-    what: &str,
+    operation: impl Operation<Parameters = MemberParameters, Request = NoBody>,
     id: u64,
     which: &Which,
     why: &str,
-    is_done: impl Fn(&Value) -> bool,
+    is_done: impl Fn(&Member) -> bool,
 ) -> Result<()> {
     let connection = connection::connect(which).await?;
-    ask(&connection, what, id).await?;
+    connection.call(operation, &named(id), &()).await?;
     for _ in 0..LOOKS {
         // The answering member may be the one that stops.
         if let Ok(members) = read(&connection).await
             && members
                 .iter()
-                .any(|member| member["id"] == id && is_done(member))
+                .any(|member| member.id == id && is_done(member))
         {
             return Ok(());
         }
@@ -470,12 +431,8 @@ async fn change(
     bail!("{why}")
 }
 
-async fn ask(connection: &Connection, what: &str, id: u64) -> Result<Value> {
-    let path = format!("{PATH}/{what}?id={id}");
-    connection
-        .json(Method::POST, &path, "application/json", &Value::Null)
-        .await
-        .map(|(_, answer)| answer)
+fn named(id: u64) -> MemberParameters {
+    MemberParameters { id: Some(id) }
 }
 
 #[cfg(test)]
@@ -486,10 +443,24 @@ mod tests {
 
     #[test]
     fn a_leader_whose_followers_have_just_stopped_has_no_majority() {
-        let leader =
-            json!({"id": 1, "status": {"role": "Leader", "membership": {"voters": [1, 2, 3]}}});
-        let running = |id| json!({"id": id, "status": {"role": "Follower"}});
-        let stopped = |id| json!({"id": id});
+        let stopped = |id| Member {
+            id,
+            ..Member::default()
+        };
+        let in_role = |id, role| {
+            let membership =
+                json!({"voters": [1, 2, 3], "learners": [], "outgoing": [], "learners_next": []});
+            let status = json!({
+                "id": id, "role": role, "membership": membership,
+                "term": 1, "commit": 1, "applied": 1, "last": 1, "peers": [],
+            });
+            Member {
+                status: serde_json::from_value(status).unwrap(),
+                ..stopped(id)
+            }
+        };
+        let leader = in_role(1, "Leader");
+        let running = |id| in_role(id, "Follower");
         assert!(has_majority(&[
             leader.clone(),
             running(2),

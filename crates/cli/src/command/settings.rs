@@ -1,68 +1,45 @@
 //! `coracle settings`: shows and changes the cluster-wide settings.
 
 use anyhow::Result;
-use http::Method;
+use coracle_routes::table::{ChangeSettings, GetSettings};
+use coracle_routes::types::SettingsChange;
 use indicatif::HumanBytes;
-use serde_json::{Map, Value};
 
 use crate::args::Settings;
 use crate::connection;
 use crate::terminal::{note, say};
 
-/// The settings as the command line calls them, and as the cluster does.
-const NAMES: [(&str, &str); 6] = [
-    ("node-grace", "nodeGraceSeconds"),
-    ("pod-toleration", "podTolerationSeconds"),
-    ("voter-silence", "voterSilenceSeconds"),
-    ("deny-service-external-ips", "denyServiceExternalIPs"),
-    ("pod-security", "podSecurity"),
-    ("store-quota", "storeQuotaBytes"),
-];
 /// The note for a user that changes the toleration of pods.
 pub(super) const TOLERATIONS_STAY: &str = "pods that exist keep the toleration that they were created with; `kubectl rollout restart` replaces them";
-/// The path of the settings.
-pub(super) const PATH: &str = "/coracle/v1/settings";
 
 pub(crate) async fn run(asked: Settings) -> Result<()> {
     let connection = connection::connect(&asked.which).await?;
-    let mut changes = Map::new();
-    let deny = asked.deny_service_external_ips.map(Value::from);
-    let level = asked.pod_security.map(|level| Value::from(level.as_str()));
-    let times = [asked.node_grace, asked.pod_toleration, asked.voter_silence]
-        .map(|time| time.map(Value::from));
-    for ((_, field), value) in
-        NAMES.iter().zip(
-            times
-                .into_iter()
-                .chain([deny, level, asked.store_quota.map(Value::from)]),
-        )
-    {
-        changes.extend(value.map(|value| ((*field).to_owned(), value)));
-    }
-    let settings = if changes.is_empty() {
-        connection.get(PATH).await?
-    } else {
-        connection
-            .json(
-                Method::PUT,
-                PATH,
-                "application/json",
-                &Value::Object(changes),
-            )
-            .await?
-            .1
+    let change = SettingsChange {
+        node_grace_seconds: asked.node_grace,
+        pod_toleration_seconds: asked.pod_toleration,
+        voter_silence_seconds: asked.voter_silence,
+        deny_service_external_ips: asked.deny_service_external_ips,
+        pod_security: asked.pod_security,
+        store_quota_bytes: asked.store_quota,
     };
-    for (name, field) in NAMES {
-        let shown = match &settings[field] {
-            Value::Number(bytes) if field.ends_with("Bytes") => bytes
-                .as_u64()
-                .filter(|bytes| *bytes > 0)
-                .map_or("auto".into(), |bytes| HumanBytes(bytes).to_string()),
-            Value::Number(seconds) => format!("{seconds}s"),
-            Value::String(text) => text.clone(),
-            other => other.to_string(),
-        };
-        say(&format!("{name:<27}{shown}"));
+    let settings = if change == SettingsChange::default() {
+        connection.call(GetSettings, &(), &()).await?
+    } else {
+        connection.call(ChangeSettings, &(), &change).await?
+    };
+    let show = |name: &str, value: &str| say(&format!("{name:<27}{value}"));
+    let show_seconds = |name, seconds: u64| show(name, &format!("{seconds}s"));
+    show_seconds("node-grace", settings.node_grace_seconds);
+    show_seconds("pod-toleration", settings.pod_toleration_seconds);
+    show_seconds("voter-silence", settings.voter_silence_seconds);
+    show(
+        "deny-service-external-ips",
+        &settings.deny_service_external_ips.to_string(),
+    );
+    show("pod-security", settings.pod_security.as_str());
+    match settings.store_quota_bytes {
+        0 => show("store-quota", "auto"),
+        bytes => show("store-quota", &HumanBytes(bytes).to_string()),
     }
     if asked.pod_toleration.is_some() {
         note(TOLERATIONS_STAY);

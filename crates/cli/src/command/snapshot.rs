@@ -8,7 +8,8 @@ use anyhow::{Context as _, Result, bail};
 use coracle::program::shell_word;
 use coracle::{BackupSummary, ErrorKind};
 use coracle_disk::NewFile;
-use serde_json::json;
+use coracle_routes::table::SaveSnapshot;
+use coracle_routes::types::SnapshotRequest;
 
 use crate::args::{BackupKey, SnapshotCommand, Which};
 use crate::connection;
@@ -42,11 +43,14 @@ async fn save(
     }
     let passphrase = passphrase_file.map(passphrase).transpose()?;
     let connection = connection::connect(which).await?;
-    let asked = json!({ "passphrase": passphrase, "stateOnly": state_only });
+    let request = SnapshotRequest {
+        state_only,
+        passphrase: passphrase.clone(),
+    };
     let what = || format!("cannot write {}", file.display());
     let mut new = NewFile::begin(file).with_context(what)?;
     connection
-        .download("/coracle/v1/snapshot", &asked, |piece| {
+        .download(SaveSnapshot, &(), &request, |piece| {
             new.file().write_all(piece).with_context(what)
         })
         .await?;

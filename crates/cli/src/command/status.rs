@@ -6,12 +6,12 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use coracle::program::shell_word;
 use coracle::why::{Machine, Members, Overview, Role, Tally, relative};
+use coracle_routes::table::{GetStatus, ListPorts};
+use coracle_routes::types::StatusParameters;
 use indicatif::HumanBytes;
 
 use crate::args::{Status, Which};
-use crate::connection::{
-    encode, {self},
-};
+use crate::connection;
 use crate::terminal::{Tone, columns, data, paint, say};
 
 /// How many node ports fit the screen.
@@ -23,18 +23,20 @@ const VERSION_WAIT: Duration = Duration::from_secs(2);
 
 pub(crate) async fn run(status: Status) -> Result<()> {
     let connection = connection::connect(&status.which).await?;
-    let namespace = encode(status.namespace.as_deref().unwrap_or_default());
-    let answer = connection
-        .get(&format!("/coracle/v1/status?namespace={namespace}"))
-        .await;
-    let answer = answer.with_context(|| {
+    let parameters = StatusParameters {
+        namespace: status.namespace.unwrap_or_default(),
+    };
+    let response = connection.call_unchecked(GetStatus, &parameters, &()).await;
+    let response = response.and_then(|response| connection::check(&response).map(|()| response));
+    let response = response.with_context(|| {
         format!(
             "no status from {} (`coracle up` starts a member)",
             connection.server()
         )
     })?;
     if let Some(output) = status.output {
-        data(output, &[answer]);
+        // A newer member may report fields that this binary does not know.
+        data(output, &[serde_json::from_slice(response.body())?]);
         return Ok(());
     }
     let Overview {
@@ -47,7 +49,7 @@ pub(crate) async fn run(status: Status) -> Result<()> {
         pods,
         services,
         unread,
-    } = serde_json::from_value(answer).context("the server's answer is not a status")?;
+    } = connection::decode::<GetStatus>(response)?;
     let created = created
         .map(|created| format!(", created {}", relative(&created, &now)))
         .unwrap_or_default();
@@ -67,16 +69,13 @@ pub(crate) async fn run(status: Status) -> Result<()> {
     part("Nodes", nodes.iter().flat_map(tally_lines));
     part("Pods", pods.iter().flat_map(tally_lines));
     // A caller without the right to this list sees all addresses.
-    let open = connection
-        .get("/coracle/v1/ports")
-        .await
-        .unwrap_or_default();
+    let open = connection.call(ListPorts, &(), &()).await.ok();
     let ports = services.iter().take(PORTS_SHOWN).map(|port| {
         let name = format!("{}/{}", port.namespace, port.name);
         if port.protocol == "TCP"
-            && open["tcp"]
-                .as_array()
-                .is_some_and(|open| !open.contains(&port.port.into()))
+            && open
+                .as_ref()
+                .is_some_and(|open| !open.tcp.contains(&port.port))
         {
             return [
                 name,

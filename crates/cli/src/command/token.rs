@@ -1,17 +1,14 @@
 //! `coracle token`: manages join tokens.
 
-use super::members::text;
-use anyhow::{Context as _, Result};
-use http::Method;
-use serde_json::{Value, json};
+use anyhow::Result;
+use coracle_routes::table::{CreateToken, ListTokens, RevokeToken};
+use coracle_routes::types::{TokenParameters, TokenRequest};
 
 use crate::args::{TokenCommand, Which};
 use crate::connection::{
     Connection, {self},
 };
 use crate::terminal::{note, say, table};
-
-const PATH: &str = "/coracle/v1/tokens";
 
 pub(crate) async fn run(command: TokenCommand) -> Result<()> {
     match command {
@@ -22,10 +19,15 @@ pub(crate) async fn run(command: TokenCommand) -> Result<()> {
             description,
             which,
         } => {
-            let asked = json!({ "ttlSeconds": ttl, "uses": uses, "worker": worker, "description": description });
+            let request = TokenRequest {
+                ttl_seconds: Some(ttl),
+                uses,
+                worker,
+                description,
+            };
             let connection = connection::connect(&which).await?;
             // Alone on the standard output, for scripts.
-            say(&create(&connection, &asked).await?);
+            say(&connection.call(CreateToken, &(), &request).await?.token);
             let servers = super::members::servers(&super::members::read(&connection).await?);
             if !servers.is_empty()
                 && servers
@@ -42,10 +44,10 @@ pub(crate) async fn run(command: TokenCommand) -> Result<()> {
         TokenCommand::Revoke { token, which } => {
             // Send only the token's id, so that no secret appears in a URL.
             let id = id_of(&token);
-            let path = format!("{PATH}?id={id}");
+            let parameters = TokenParameters { id: id.to_owned() };
             connection::connect(&which)
                 .await?
-                .json(Method::DELETE, &path, "application/json", &Value::Null)
+                .call(RevokeToken, &parameters, &())
                 .await?;
             say(&format!("Token {id} is revoked."));
             Ok(())
@@ -56,13 +58,9 @@ pub(crate) async fn run(command: TokenCommand) -> Result<()> {
 /// Whether the cluster still knows a token, and it has not expired.
 pub(super) async fn is_valid(connection: &Connection, token: &str) -> Result<bool> {
     let id = id_of(token);
-    let answer = connection.get(PATH).await?;
-    let known = answer["tokens"]
-        .as_array()
-        .into_iter()
-        .flatten()
-        .find(|known| known["id"] == id);
-    Ok(known.is_some_and(|known| known["expired"] != true && known["usesLeft"] != 0))
+    let list = connection.call(ListTokens, &(), &()).await?;
+    let known = list.tokens.iter().find(|known| known.id == id);
+    Ok(known.is_some_and(|known| !known.expired && known.uses_left != Some(0)))
 }
 
 /// The part of a token that names it and is no secret.
@@ -74,40 +72,22 @@ fn id_of(token: &str) -> &str {
         .unwrap_or_default()
 }
 
-/// A new token.
-pub(super) async fn create(connection: &Connection, asked: &Value) -> Result<String> {
-    let (_, made) = connection
-        .json(Method::POST, PATH, "application/json", asked)
-        .await?;
-    made["token"]
-        .as_str()
-        .map(str::to_owned)
-        .context("the answer has no token")
-}
-
 async fn list(which: &Which) -> Result<()> {
-    let answer = connection::connect(which).await?.get(PATH).await?;
+    let connection = connection::connect(which).await?;
+    let list = connection.call(ListTokens, &(), &()).await?;
     let mut rows = vec![["ID", "EXPIRES", "USES LEFT", "ADMITS", "DESCRIPTION"].map(str::to_owned)];
-    for token in answer["tokens"].as_array().into_iter().flatten() {
-        let expired = if token["expired"] == true {
-            " (expired)"
-        } else {
-            ""
-        };
-        let uses = token["usesLeft"]
-            .as_u64()
+    for token in list.tokens {
+        let expired = if token.expired { " (expired)" } else { "" };
+        let uses = token
+            .uses_left
             .map_or_else(|| "unlimited".into(), |uses| uses.to_string());
+        let admits = if token.worker { "workers" } else { "all" };
         rows.push([
-            text(&token["id"]),
-            format!("{}{expired}", text(&token["expires"])),
+            token.id,
+            format!("{}{expired}", token.expires),
             uses,
-            if token["worker"] == true {
-                "workers"
-            } else {
-                "all"
-            }
-            .into(),
-            text(&token["description"]),
+            admits.to_owned(),
+            token.description,
         ]);
     }
     table(&rows);

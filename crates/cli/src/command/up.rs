@@ -10,8 +10,9 @@ use coracle::program::{
     ProgramOptions as _, Verb, {self},
 };
 use coracle::{Applied, ApplyOptions, AuditOptions, Cluster, Manifest};
-use http::Method;
-use serde_json::{Value, json};
+use coracle_routes::table::{CreateToken, ListPorts, MeetMember};
+use coracle_routes::types::{AddressParameters, TokenRequest};
+use serde_json::Value;
 
 use crate::args::{Audit, Docker, HostNetwork, Network, Up};
 use crate::connection::{
@@ -163,13 +164,13 @@ async fn on_running(connection: &Connection, manifests: &Manifests) -> Result<()
 
 /// Gives a running member the address of a peer that it cannot find.
 async fn meet(connection: &Connection, address: &str) -> Result<()> {
-    let path = format!("/coracle/v1/members/meet?address={address}");
-    let (_, met) = connection
-        .json(Method::POST, &path, "application/json", &Value::Null)
-        .await?;
+    let peer = AddressParameters {
+        address: address.to_owned(),
+    };
+    let met = connection.call(MeetMember, &peer, &()).await?;
     say(&format!(
         "Found {} at {address}; `coracle members` lists the members.",
-        met["name"].as_str().unwrap_or("it")
+        met.name
     ));
     Ok(())
 }
@@ -500,7 +501,7 @@ async fn serve(
         say(&format!("Member {id} serves it at {server}."));
     }
     say_network(up, cluster);
-    let connection = Connection::inside(cluster.client());
+    let connection = Connection::inside(cluster);
     // A service prints into the journal, and other users may read the journal.
     let is_service = up.background.unattended && !up.background.detach;
     // Advice needs a majority, which may be lost at any moment. The member must outlive that.
@@ -645,8 +646,8 @@ async fn invite(
         return Ok(());
     }
     let members = super::members::read(connection).await?;
-    let own = members.iter().find(|member| member["id"] == id);
-    let reached = own.and_then(|member| member["addresses"][0].as_str());
+    let own = members.iter().find(|member| member.id == id);
+    let reached = own.and_then(|member| member.addresses.first());
     let Some(reached) = reached else {
         say("Other machines cannot join: this one has no address that they could reach.");
         return Ok(());
@@ -678,9 +679,12 @@ async fn invitation(
             .await?
             .then(|| token.trim().to_owned()));
     }
-    let asked =
-        json!({ "ttlSeconds": INVITATION_SECONDS, "description": "printed by `coracle up`" });
-    let token = super::token::create(connection, &asked).await?;
+    let request = TokenRequest {
+        ttl_seconds: Some(INVITATION_SECONDS),
+        description: Some("printed by `coracle up`".into()),
+        ..TokenRequest::default()
+    };
+    let token = connection.call(CreateToken, &(), &request).await?.token;
     if let Some(file) = file {
         kubeconfig::write_private(&file, &token)?;
     }
@@ -702,7 +706,7 @@ async fn follow_cluster(
         tokio::time::sleep(MEMBERS_INTERVAL).await;
         written = kubeconfig::write(path, entry, owner).ok();
     };
-    let connection = Connection::inside(cluster.client());
+    let connection = Connection::inside(cluster);
     // A context with another token is the user's own work.
     let ours = |token: &str| {
         let contexts = kubeconfig::find(path).unwrap_or_default();
@@ -810,11 +814,8 @@ pub(super) async fn apply(connection: &Connection, objects: &Manifest) -> Result
 /// the Service is there.
 async fn is_open(connection: &Connection, port: u16) -> Result<bool> {
     for _ in 0..PORT_TRIES {
-        let open = connection.get("/coracle/v1/ports").await?;
-        if open["tcp"]
-            .as_array()
-            .is_some_and(|ports| ports.contains(&port.into()))
-        {
+        let open = connection.call(ListPorts, &(), &()).await?;
+        if open.tcp.contains(&port) {
             return Ok(true);
         }
         tokio::time::sleep(PORT_INTERVAL).await;

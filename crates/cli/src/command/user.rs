@@ -3,8 +3,10 @@
 
 use std::path::PathBuf;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Result, bail};
 use coracle::PodSecurityLevel;
+use coracle_routes::table::{GetSettings, RevokeUser, SignUser};
+use coracle_routes::types::{NameParameters, UserRequest};
 use http::Method;
 use serde_json::{Value, json};
 
@@ -22,10 +24,10 @@ pub(crate) async fn run(command: UserCommand) -> Result<()> {
     match command {
         UserCommand::Add(add) => self::add(add).await,
         UserCommand::Revoke { name, which } => {
-            let path = format!("/coracle/v1/users/revoke?name={}", encode(&name));
+            let user = NameParameters { name: name.clone() };
             connection::connect(&which)
                 .await?
-                .json(Method::POST, &path, "application/json", &Value::Null)
+                .call(RevokeUser, &user, &())
                 .await?;
             say(&format!(
                 "All certificates that name {name:?} are revoked. The user's role bindings stay."
@@ -55,16 +57,15 @@ async fn add(add: UserAdd) -> Result<()> {
     let entry = connection::entry(&add.which).await?;
     let connection = Connection::to(&entry)?;
     let request = coracle::program::CertificateRequest::generate()?;
-    let body =
-        json!({ "user": add.name, "group": add.group, "days": add.days, "request": request.text });
-    let (_, answer) = connection
-        .json(Method::POST, "/coracle/v1/users", "application/json", &body)
-        .await?;
-    let certificate = answer["certificate"]
-        .as_str()
-        .context("the answer has no certificate")?;
+    let body = UserRequest {
+        days: Some(add.days.into()),
+        user: Some(add.name.clone()),
+        group: add.group.clone(),
+        request: Some(request.text),
+    };
+    let signed = connection.call(SignUser, &(), &body).await?;
     let user = json!({
-        "client-certificate-data": kubeconfig::base64(certificate.as_bytes()),
+        "client-certificate-data": kubeconfig::base64(signed.certificate.as_bytes()),
         "client-key-data": kubeconfig::base64(request.key.as_bytes()),
     });
     if let Some(namespace) = &add.namespace {
@@ -75,7 +76,7 @@ async fn add(add: UserAdd) -> Result<()> {
         "{} lets {} use the cluster until {}.",
         file.display(),
         add.name,
-        text(&answer["expires"])
+        signed.expires
     ));
     if add.group.as_deref() != Some("system:masters") && add.namespace.is_none() {
         say(
@@ -106,9 +107,7 @@ async fn give(connection: &Connection, user: &str, namespace: &str) -> Result<()
     let before = match found["metadata"]["labels"][ENFORCE].as_str() {
         // The server enforces the strictest level for an invalid label.
         Some(label) => label.parse().unwrap_or(PodSecurityLevel::Restricted),
-        None => text(&connection.get(super::settings::PATH).await?["podSecurity"])
-            .parse()
-            .unwrap_or_default(),
+        None => connection.call(GetSettings, &(), &()).await?.pod_security,
     };
     let level = before.max(PodSecurityLevel::Baseline).as_str();
     let metadata = json!({"name": namespace, "labels": {ENFORCE: level}});
@@ -153,8 +152,4 @@ async fn apply(connection: &Connection, path: &str, object: &Value) -> Result<()
         .json(Method::PATCH, &path, "application/apply-patch+yaml", object)
         .await
         .map(drop)
-}
-
-fn text(value: &Value) -> &str {
-    value.as_str().unwrap_or_default()
 }

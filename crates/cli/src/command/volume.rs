@@ -10,6 +10,8 @@ use coracle::api::storage::{
     AWAITS_RESTORE, FOLDER, MOVE, MOVE_FAILED, MOVED_FROM, Move, SELECTED_NODE,
 };
 use coracle::api::typed::{Node, PersistentVolume};
+use coracle_routes::table::{UPLOAD_PIECE_BYTES_MAX, UploadVolume};
+use coracle_routes::types::UploadParameters;
 use http::Method;
 use serde_json::{Value, json};
 use tokio::time::Instant;
@@ -22,8 +24,6 @@ use crate::connection::{
 use crate::terminal::{note, say};
 
 const MERGE: &str = "application/merge-patch+json";
-/// The size of the pieces of an upload, which the server bounds.
-const PIECE_BYTES: u64 = 1 << 20;
 const POLL: Duration = Duration::from_millis(200);
 /// How long the command waits for a new claim's volume, and for the old node's removal of its
 /// folder.
@@ -145,22 +145,24 @@ async fn restore(
     let mut offset = 0;
     loop {
         let mut piece = Vec::new();
-        let read = (&mut archive).take(PIECE_BYTES).read_to_end(&mut piece);
+        let read = (&mut archive)
+            .take(UPLOAD_PIECE_BYTES_MAX as u64)
+            .read_to_end(&mut piece);
         let length = read.with_context(|| format!("{} cannot be used", file.display()))?;
         if length == 0 {
             break;
         }
-        let path = format!(
-            "/coracle/v1/volumes/files?node={}&upload={}&offset={offset}",
-            encode(&order.to),
-            order.id
-        );
-        let (code, body) = connection
-            .send(Method::PUT, &path, Some("application/octet-stream"), piece)
+        let place = UploadParameters {
+            node: order.to.clone(),
+            upload: order.id.clone(),
+            offset: Some(offset),
+        };
+        let response = connection
+            .call_unchecked(UploadVolume, &place, &piece.into())
             .await?;
-        connection::answer(code, &body)
+        connection::check(&response)
             .with_context(|| format!("node {} does not take the files", order.to))?;
-        offset += length;
+        offset += length as u64;
     }
     if !is_bound {
         bind(&connection, claim, &saved, present.is_some(), &order.to).await?;

@@ -6,6 +6,7 @@ use coracle_api::Uid;
 use coracle_base::wire;
 use coracle_network::Unanswered;
 use coracle_network::dialer::{CalleePod, WhileEnding, is_ending};
+use coracle_routes::table::CALL_BYTES_MAX;
 use coracle_runtime_wasm::{
     Attempt, CallError, CallErrorKind, Invocation, LibraryContainer, Signature, Value,
 };
@@ -15,9 +16,6 @@ use super::Reach;
 
 /// The version of the messages.
 const VERSION: u8 = 1;
-/// The most bytes of a request, and of a result. wasmtime's values take up to 40 times as much
-/// while the call runs.
-pub const CALL_BYTES_MAX: usize = 1028 << 10;
 
 #[derive(Debug, Serialize, Deserialize)]
 struct Request {

@@ -1,47 +1,41 @@
 //! `POST /coracle/v1/namespaces/NAMESPACE/RESOURCE/NAME/call`: a call in WAVE, for `coracle call`
 //! and curl.
 
-use coracle_api::{Method, Reason, Request, Response, Status};
+use coracle_api::{Reason, Request, Response, Status};
 use coracle_apiserver::ServerOptions;
 use coracle_apiserver::rbac::check_call;
+use coracle_routes::types::CallParameters;
 use coracle_runtime_wasm::CallErrorKind;
 
 use super::{ComponentClient, Reach};
 
-/// The target of a call as `NAMESPACE/RESOURCE/NAME`, if the path is that of a call.
-pub fn target_of(path: &str) -> Option<&str> {
-    let target = path
-        .strip_prefix("/coracle/v1/namespaces/")?
-        .strip_suffix("/call")?;
-    (target.split('/').count() == 3).then_some(target)
+fn client(reach: Reach, target: &CallParameters) -> Result<ComponentClient, Status> {
+    let name = format!("{}/{}/{}", target.namespace, target.resource, target.name);
+    let client = ComponentClient::new(&name, move || reach.clone()).map_err(Status::bad_request)?;
+    Ok(match &target.container {
+        Some(container) => client.container(container),
+        None => client,
+    })
 }
 
-/// The client for a request, if its user may make the call.
+/// Checks that the request's user may call the target.
 pub fn authorize(
     reach: Reach,
     options: &ServerOptions,
     request: &Request,
-) -> Result<ComponentClient, Status> {
+    target: &CallParameters,
+) -> Result<(), Status> {
     let view = reach.plane.views.borrow().clone();
-    let target = target_of(&request.path).unwrap_or_default();
-    let client =
-        ComponentClient::new(target, move || reach.clone()).map_err(Status::bad_request)?;
-    check_call(options, &view, request, client.target())?;
-    // Ignoring an option such as `dryRun` would run a function that the client meant only to check.
-    if let Some((name, _)) = request.query.iter().find(|(name, _)| name != "container") {
-        return Err(Status::bad_request(format!(
-            "a call has no parameter {name:?}"
-        )));
-    }
-    match (request.method, request.param("container")) {
-        (Method::Post, Some(container)) => Ok(client.container(container)),
-        (Method::Post, None) => Ok(client),
-        _ => Err(Status::method_not_allowed()),
-    }
+    check_call(options, &view, request, client(reach, target)?.target())
 }
 
 /// Makes the call. The answer is the result as a line of WAVE, or empty.
-pub async fn respond(client: &ComponentClient, body: &[u8]) -> Result<Response, Status> {
+pub async fn respond(
+    reach: Reach,
+    target: &CallParameters,
+    body: &[u8],
+) -> Result<Response, Status> {
+    let client = client(reach, target)?;
     let call = str::from_utf8(body).map_err(|_| Status::bad_request("the call is not UTF-8"))?;
     let result = client.call_wave(call).await.map_err(|error| {
         let (code, reason) = match error.kind() {

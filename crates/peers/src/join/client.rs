@@ -11,7 +11,9 @@ use coracle_credentials::tls::{Authority, provider};
 use coracle_disk::{DataDirectory, Life};
 use coracle_replica::member_file::MemberFile;
 use coracle_replica::{Error, ErrorKind};
-use http::{Method, Request, header};
+use coracle_routes::Operation;
+use coracle_routes::table::{GetCa, Join};
+use http::{Request, header};
 use http_body_util::{BodyExt as _, Limited};
 use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
@@ -21,7 +23,7 @@ use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
 use super::token::{JoinToken, ca_hash};
-use super::{Admission, Application, CA_PATH, Grant, JOIN_PATH};
+use super::{Admission, Application, Grant};
 use crate::credentials::member_key;
 use crate::presence;
 
@@ -100,7 +102,7 @@ pub async fn join(
         .map_err(|e| Error::tls(&e))?
         .with_root_certificates(authority.roots()?)
         .with_no_client_auth();
-    let answer = ask(address, trusted, Method::POST, JOIN_PATH, body).await?;
+    let answer = ask(address, trusted, Join, body).await?;
     let damaged = |source| {
         Error::new(ErrorKind::Join, format!("{address} sent an invalid answer")).because(source)
     };
@@ -139,7 +141,7 @@ pub async fn join(
 /// learn that.
 async fn authority(address: &str, token: &JoinToken) -> Result<Authority, Error> {
     let unverified = coracle_outbound::TlsClient::unverified().config();
-    let certificate = ask(address, unverified, Method::GET, CA_PATH, Vec::new()).await?;
+    let certificate = ask(address, unverified, GetCa, Vec::new()).await?;
     let certificate = String::from_utf8_lossy(&certificate).into_owned();
     if ca_hash(&certificate).as_deref() == Some(token.ca.as_str()) {
         return Ok(Authority::without_key(certificate));
@@ -151,11 +153,10 @@ async fn authority(address: &str, token: &JoinToken) -> Result<Authority, Error>
 }
 
 /// A request to a member, and its answer.
-async fn ask(
+async fn ask<O: Operation<Parameters = ()>>(
     address: &str,
     tls: ClientConfig,
-    method: Method,
-    path: &str,
+    operation: O,
     body: Vec<u8>,
 ) -> Result<Vec<u8>, Error> {
     let unreachable = |source: &dyn std::fmt::Display| {
@@ -194,8 +195,8 @@ async fn ask(
             hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
         tokio::spawn(connection);
         let mut request = Request::new(Body::from(body));
-        *request.method_mut() = method;
-        *request.uri_mut() = path.parse().unwrap_or_default();
+        *request.method_mut() = O::ROUTE.method.clone();
+        *request.uri_mut() = operation.target(&()).parse().unwrap_or_default();
         request
             .headers_mut()
             .insert(header::HOST, header::HeaderValue::from_static(NAME));

@@ -16,6 +16,7 @@ use coracle_credentials::tls::{fingerprint, random_token};
 use coracle_engine::{MemberRecord, Wants};
 use coracle_peers::join::token::{ID_CHARS, JoinToken, SECRET_CHARS, VERSION, ca_hash};
 use coracle_raft::MemberId;
+use coracle_routes::types::{NewToken, Token, TokenList, TokenRequest};
 use coracle_store::{Precondition, Transaction, View, Write};
 use serde_json::{Value, json};
 
@@ -42,30 +43,24 @@ const AUTHORITY: &str = "coracle-authority";
 const TOKENS_MAX: usize = 1000;
 const LIFE_MAX: Duration = Duration::from_hours(24 * 365);
 
-/// Makes a token: `ttlSeconds`, and where they are bounded `uses`; `worker` admits only workers;
-/// `description` is for people.
+/// Makes a token.
 pub(crate) async fn create(
     api: &ApiServer,
     maker: MemberId,
-    asked: &Value,
-) -> Result<Value, Status> {
-    let life = match &asked["ttlSeconds"] {
-        Value::Null => Duration::from_hours(24),
-        seconds => Duration::from_secs(seconds.as_u64().unwrap_or(0)),
-    };
+    asked: &TokenRequest,
+) -> Result<NewToken, Status> {
+    let life = asked
+        .ttl_seconds
+        .map_or(Duration::from_hours(24), Duration::from_secs);
     if life.is_zero() || life > LIFE_MAX {
         return Err(Status::bad_request(format!(
             "a token must be valid for 1 to {} seconds",
             LIFE_MAX.as_secs()
         )));
     }
-    let uses = match &asked["uses"] {
-        Value::Null => None,
-        uses => match uses.as_u64().filter(|uses| *uses > 0) {
-            Some(uses) => Some(uses),
-            None => return Err(Status::bad_request("a token must allow at least one use")),
-        },
-    };
+    if asked.uses == Some(0) {
+        return Err(Status::bad_request("a token must allow at least one use"));
+    }
     sweep(api).await;
     make_room(api).await?;
     let random = random_token().map_err(|error| Status::internal(error.to_string()))?;
@@ -75,17 +70,13 @@ pub(crate) async fn create(
     let identity = api.keyring.identity();
     let ca = ca_hash(&identity.authority.certificate)
         .ok_or_else(|| Status::internal("the authority has no hash"))?;
-    let usage = match asked["worker"] {
-        Value::Bool(true) => WORKER_USE,
-        Value::Bool(false) | Value::Null => USE,
-        _ => return Err(Status::bad_request("`worker` must be true or false")),
-    };
+    let usage = if asked.worker { WORKER_USE } else { USE };
     let mut data = json!({
         MAKER: maker.0.to_string(), AUTHORITY: ca,
         "token-id": id, "token-secret": secret, "expiration": expires, usage: "true",
-        "description": asked["description"].as_str().unwrap_or("made by `coracle token create`"),
+        "description": asked.description.as_deref().unwrap_or("made by `coracle token create`"),
     });
-    if let Some(uses) = uses {
+    if let Some(uses) = asked.uses {
         data[LEFT] = uses.to_string().into();
     }
     let secret_object = json!({
@@ -97,7 +88,11 @@ pub(crate) async fn create(
         Request::new(Method::Post, path(""), admin()).json(secret_object),
     )
     .await?;
-    Ok(json!({ "id": id, "token": format!("{VERSION}{ca}::{id}.{secret}"), "expires": expires }))
+    Ok(NewToken {
+        id: id.to_owned(),
+        token: format!("{VERSION}{ca}::{id}.{secret}"),
+        expires,
+    })
 }
 
 /// Deletes the oldest spent token if there is no room for another. Until then a spent token stays,
@@ -122,18 +117,25 @@ async fn make_room(api: &ApiServer) -> Result<(), Status> {
 }
 
 /// The tokens, without their secrets.
-pub(crate) fn list(api: &ApiServer) -> Value {
+pub(crate) fn list(api: &ApiServer) -> TokenList {
     let view = api.replica.view();
     let now = api.replica.now().wall;
-    let tokens = tokens(&view).filter(|token| !is_revoked(api, &view, token)).map(|token| {
-        let expires = field(&token, "expiration");
-        json!({
-            "id": field(&token, "token-id"), "expires": expires, "expired": is_over(&expires, now),
-            "description": field(&token, "description"), "usesLeft": uses_left(&token),
-            "worker": field(&token, USE) != "true",
-        })
-    });
-    json!({ "tokens": tokens.collect::<Vec<_>>() })
+    let tokens = tokens(&view)
+        .filter(|token| !is_revoked(api, &view, token))
+        .map(|token| {
+            let expires = field(&token, "expiration");
+            Token {
+                id: field(&token, "token-id"),
+                expired: is_over(&expires, now),
+                expires,
+                description: field(&token, "description"),
+                uses_left: uses_left(&token),
+                worker: field(&token, USE) != "true",
+            }
+        });
+    TokenList {
+        tokens: tokens.collect(),
+    }
 }
 
 /// Revokes a token. Members that joined with it stay.

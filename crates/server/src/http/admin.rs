@@ -1,65 +1,45 @@
-//! Coracle's own routes beside Kubernetes': metrics, the images of the node, the members,
-//! certificates of users, backups. RBAC guards them: by default `system:masters` may use all, and
-//! `system:monitoring` the metrics.
+//! The handlers of the routes for administrators: metrics, images, members, credentials and
+//! backups. `routes.rs` has authorized each request.
 
 use std::sync::Arc;
 
 use axum::body::Body;
-use coracle_api::{Reason, Request, Status, UserInfo};
-use coracle_apiserver::rbac::check_path;
+use bytes::Bytes;
+use coracle_api::{Reason, Status, UserInfo};
 use coracle_credentials::keyring::{Credential, changes};
 use coracle_engine::worker::secrets_of;
 use coracle_engine::{ClusterRecord, Input, MemberRecord, Wants};
-use coracle_node_driver::volumes::UPLOAD_PIECE_BYTES_MAX;
-use coracle_peers::join::{CA_PATH, JOIN_PATH};
 use coracle_peers::removal;
-use coracle_peers::transfer::{IMAGE_CONTENTS, IMAGE_OFFER, VOLUME_FILES};
 use coracle_raft::MemberId;
-use coracle_replica::settings;
 use coracle_replica::supervisor::Order;
+use coracle_routes::Operation as _;
+use coracle_routes::table::{Shutdown, StopMember};
+use coracle_routes::types::{
+    Empty, FoundMember, ImageDetails, ImageList, ImportedImage, Member, MemberList,
+    MemberParameters, MemberStatus, NameParameters, NewCredentials, Removal, SnapshotRequest,
+    UserCertificate, UserRequest, WorkerStatus,
+};
 use coracle_store::View;
 use http::header::CONTENT_TYPE;
 use http::request::Parts;
-use http::{HeaderValue, Method, Response};
-use serde_json::{Value, json};
+use http::{HeaderValue, Response};
+use serde_json::json;
 
-use super::request_body::RequestBody;
-use super::{body, method, passed_headers, query, upload};
+use super::routes::reply;
+use super::upload;
 use crate::admit;
 use crate::http::HttpServer;
 
 /// Users of this group may do everything. Routes that grant equal power require this group,
 /// regardless of roles.
 pub const MASTERS: &str = "system:masters";
-/// The routes that an administrator needs most while a starting member finds no leader. They read
-/// nothing of the state.
-const WITHOUT_STATE: [&str; 4] = [
-    "/metrics",
-    "/coracle/v1/members",
-    "/coracle/v1/members/meet",
-    "/coracle/v1/shutdown",
-];
-/// The routes that may revoke the client's own credential, and must still finish and answer. They
-/// read no body.
-pub(super) const REVOKING: [&str; 3] = [
-    "/coracle/v1/members/remove",
-    "/coracle/v1/users/revoke",
-    "/coracle/v1/keys/replace",
-];
-/// Further routes that grant access. Like [`REVOKING`], they need every earlier revocation.
-const GRANTING: [&str; 3] = [
-    "/coracle/v1/members/promote",
-    "/coracle/v1/users",
-    "/coracle/v1/tokens",
-];
 /// How long the name of an image or a user may be.
 const NAME_MAX: usize = 512;
 /// The attempts to change a member's record under concurrent writes.
 const CHANGE_TRIES: u32 = 5;
-/// The body of a request for a user's certificate, and for how many days one is signed.
-pub(super) const USER_BYTES_MAX: usize = 64 << 10;
-const DAYS_DEFAULT: i64 = 365;
-const DAYS_MAX: i64 = 3650;
+/// For how many days a user's certificate is signed.
+const DAYS_DEFAULT: u64 = 365;
+const DAYS_MAX: u64 = 3650;
 /// How long a scrape waits for the control plane. The other metrics matter most when it is stuck.
 const STATISTICS_WAIT: std::time::Duration = std::time::Duration::from_secs(2);
 
@@ -75,316 +55,120 @@ async fn statistics(server: &HttpServer) -> Option<coracle_engine::Statistics> {
         .ok()
 }
 
-pub(super) async fn serve(
+pub(super) async fn metrics(server: &HttpServer, parts: &Parts) -> coracle_api::Response {
+    let plane = statistics(server).await;
+    let peers = server.api.peers.network().map(|network| &network.traffic);
+    let text = server
+        .metrics
+        .text((&server.api.options, &server.replica.view()), plane, peers);
+    coracle_replica::metrics::negotiate(text, super::accept(&parts.headers).as_deref())
+}
+
+pub(super) async fn inspect_image(
     server: &Arc<HttpServer>,
-    parts: &Parts,
-    path: &str,
-    user: &UserInfo,
-    body: &mut RequestBody,
-) -> Result<Response<Body>, Status> {
-    let mut request = Request::new(method(&parts.method)?, path, user.clone());
-    request.headers = passed_headers(&parts.headers);
-    let check = || check_path(&server.api.options, &server.replica.view(), &request);
-    let credential = parts.extensions.get::<Credential>();
-    // Only the state says whether a certificate is revoked.
-    let needs_state =
-        !WITHOUT_STATE.contains(&path) || credential.is_some_and(Credential::is_certificate);
-    if !server.replica.is_current() && (needs_state || check().is_err()) {
-        server.replica.read().await?;
-    }
-    let user = check()?;
-    if parts.method != Method::GET && (REVOKING.contains(&path) || GRANTING.contains(&path)) {
-        server.replica.read().await?;
-        credential
-            .map(|credential| server.api.keyring.trust().check(credential))
-            .transpose()?;
-    }
-    match (path, &parts.method) {
-        ("/metrics", &Method::GET) => {
-            let plane = statistics(server).await;
-            let peers = server.api.peers.network().map(|network| &network.traffic);
-            let text =
-                server
-                    .metrics
-                    .text((&server.api.options, &server.replica.view()), plane, peers);
-            Ok(body::plain(coracle_replica::metrics::negotiate(
-                text,
-                super::accept(&parts.headers).as_deref(),
-            )))
-        }
-        ("/coracle/v1/images", &Method::GET) if parts.uri.query().is_some() => {
-            let name = name(parts)?;
-            let server = Arc::clone(server);
-            let copies = server.api.copies();
-            // Only a node with the program can describe it. A container image has no details.
-            let canonical = coracle_runtime::canonical_image_name(&name).unwrap_or_default();
-            if copies
-                .list()
-                .iter()
-                .any(|(name, image)| *name == canonical && image.version.architecture.is_none())
-            {
-                copies
-                    .provide(&name, &|| ())
-                    .await
-                    .map_err(|why| coracle_engine::unavailable(&why))?;
-            }
-            let found = tokio::task::spawn_blocking(move || server.images.inspect(&name)).await;
-            let found = found
-                .map_err(|error| Status::internal(format!("the image was not read: {error}")))??;
-            Ok(json_response(&json!(found)))
-        }
-        ("/coracle/v1/images", &Method::GET) => {
-            let mut images = server.images.list()?;
-            images.extend(server.images.list_containers().await);
-            Ok(json_response(
-                &json!({ "images": coracle_node_driver::images::with_imported(images, server.api.copies().list()) }),
-            ))
-        }
-        ("/coracle/v1/images", &Method::PUT) => {
-            let name = name(parts)?;
-            let import = Box::pin(upload::image(server, name.clone(), body.take()));
-            let (record, warning) = Box::pin(server.api.copies().import(&name, import)).await?;
-            let mut answer = json!(record);
-            answer["warning"] = json!(warning);
-            Ok(json_response(&answer))
-        }
-        ("/coracle/v1/images", &Method::DELETE) => {
-            let name = name(parts)?;
-            // Only other nodes may have a listed image, and each node removes a container image by
-            // itself.
-            let locally = |was_listed| {
-                server
-                    .images
-                    .remove(&name)
-                    .or_else(|status| if was_listed { Ok(()) } else { Err(status) })
-            };
-            server
-                .api
-                .copies()
-                .remove(&name, locally)
-                .await
-                .map_err(|why| coracle_engine::unavailable(&why))??;
-            Ok(json_response(&json!({})))
-        }
-        (IMAGE_OFFER | IMAGE_CONTENTS | VOLUME_FILES, _) => {
-            check_is_master(
-                &user,
-                "this route reaches the images and the volumes of every namespace",
-            )?;
-            Box::pin(transfer(server, parts, path, body)).await
-        }
-        ("/coracle/v1/ports", &Method::GET) => {
-            Ok(json_response(&json!({ "tcp": server.open_ports.tcp() })))
-        }
-        ("/coracle/v1/members", &Method::GET) => Ok(json_response(&members(server).await)),
-        ("/coracle/v1/members/transfer-leader", &Method::POST) => {
-            transfer_lead(server, parts).await?;
-            Ok(json_response(&json!({})))
-        }
-        ("/coracle/v1/members/remove", &Method::POST) => {
-            Ok(json_response(&remove_member(server, parts).await?))
-        }
-        ("/coracle/v1/members/promote", &Method::POST) => {
-            change_member(server, parts, Wants::Voter).await?;
-            Ok(json_response(&json!({})))
-        }
-        ("/coracle/v1/members/meet", &Method::POST) => {
-            Ok(json_response(&meet(server, parts).await?))
-        }
-        ("/coracle/v1/members/stop", &Method::POST) => stop_member(server, parts, &user).await,
-        ("/coracle/v1/members/start", &Method::POST) => {
-            let member = named_member(&server.replica.view(), parts)?;
-            order(server, Order::Start(member.id), &member)?;
-            Ok(json_response(&json!({})))
-        }
-        ("/coracle/v1/tokens", &Method::POST) => {
-            check_is_master(&user, "a joining machine gets the cluster's keys")?;
-            let body = body.read(server, USER_BYTES_MAX).await?;
-            let asked = object_with(&body, &["ttlSeconds", "uses", "worker"], &["description"])?;
-            Ok(json_response(&server.join_token(credential, &asked).await?))
-        }
-        ("/coracle/v1/tokens", &Method::GET) => Ok(json_response(&admit::list(&server.api))),
-        ("/coracle/v1/tokens", &Method::DELETE) => {
-            let pairs = query(parts.uri.query().unwrap_or_default());
-            let id = pairs
-                .iter()
-                .find(|(key, _)| key == "id")
-                .map_or("", |(_, value)| value);
-            admit::revoke(&server.api, id).await?;
-            Ok(json_response(&json!({})))
-        }
-        ("/coracle/v1/settings", &Method::GET) => {
-            Ok(json_response(&json!(server.replica.view().settings())))
-        }
-        ("/coracle/v1/settings", &Method::PUT) => {
-            let body = body.read(server, USER_BYTES_MAX).await?;
-            Ok(json_response(&json!(
-                settings::change(&server.replica, &body).await?
-            )))
-        }
-        ("/coracle/v1/users", &Method::POST) => {
-            let body = body.read(server, USER_BYTES_MAX).await?;
-            Ok(json_response(&sign_user(server, &user, &body)?))
-        }
-        ("/coracle/v1/users/revoke", &Method::POST) => {
-            check_is_master(&user, "a revocation can lock out any user")?;
-            let name = name(parts)?;
-            changes::revoke_user(&server.replica, &name).await?;
-            tracing::info!(
-                user = name,
-                by = user.name,
-                "a user's certificates are revoked"
-            );
-            Ok(json_response(&json!({})))
-        }
-        ("/coracle/v1/keys/replace", &Method::POST) => {
-            Ok(json_response(&replace_keys(server, &user).await?))
-        }
-        ("/coracle/v1/snapshot", &Method::POST) => {
-            let body = body.read(server, USER_BYTES_MAX).await?;
-            snapshot(server, &user, &body).await
-        }
-        ("/coracle/v1/faults", method) => {
-            check_is_master(&user, "a fault reaches the requests of every user")?;
-            let body = body.read(server, USER_BYTES_MAX).await?;
-            Ok(json_response(&super::faults::serve(
-                server.faults.as_deref(),
-                &server.replica.view(),
-                method,
-                &body,
-            )?))
-        }
-        ("/coracle/v1/shutdown", &Method::POST) => {
-            tracing::info!(user = user.name, "asked to stop");
-            stop_soon(server);
-            Ok(json_response(&json!({})))
-        }
-        (
-            "/metrics"
-            | "/coracle/v1/images"
-            | "/coracle/v1/shutdown"
-            | "/coracle/v1/snapshot"
-            | "/coracle/v1/users"
-            | "/coracle/v1/users/revoke"
-            | "/coracle/v1/keys/replace"
-            | "/coracle/v1/members"
-            | "/coracle/v1/members/meet"
-            | "/coracle/v1/members/remove"
-            | "/coracle/v1/members/promote"
-            | "/coracle/v1/members/transfer-leader"
-            | "/coracle/v1/members/stop"
-            | "/coracle/v1/members/start"
-            | "/coracle/v1/settings"
-            | "/coracle/v1/tokens",
-            _,
-        ) => Err(Status::method_not_allowed()),
-        _ => Err(Status::unknown_path()),
-    }
-}
-
-/// Serves images and the files of volumes to other members, and takes the files of a restore in.
-async fn transfer(
-    server: &HttpServer,
-    parts: &Parts,
-    path: &str,
-    body: &mut RequestBody,
-) -> Result<Response<Body>, Status> {
-    let pairs = query(parts.uri.query().unwrap_or_default());
-    let [node, name, checksum, upload, offset] = ["node", "name", "checksum", "upload", "offset"]
-        .map(|wanted| {
-            pairs
-                .iter()
-                .find(|(key, _)| key == wanted)
-                .map_or("", |(_, value)| value.as_str())
-        });
+    image: NameParameters,
+) -> Result<ImageDetails, Status> {
+    let name = name(image)?;
+    let server = Arc::clone(server);
     let copies = server.api.copies();
-    let volumes = server.api.volumes();
-    let answer = match (path, &parts.method) {
-        (IMAGE_OFFER, &Method::POST) => copies.offer(name).await.map(|()| Body::empty()),
-        (IMAGE_CONTENTS, &Method::GET) => copies
-            .contents(node, name, checksum)
+    // Only a node with the program can describe it. A container image has no details.
+    let canonical = coracle_runtime::canonical_image_name(&name).unwrap_or_default();
+    if copies
+        .list()
+        .iter()
+        .any(|(name, image)| *name == canonical && image.version.architecture.is_none())
+    {
+        copies
+            .provide(&name, &|| ())
             .await
-            .map(Body::from_stream),
-        (VOLUME_FILES, &Method::GET) => volumes.files(node, name).await.map(Body::from_stream),
-        (VOLUME_FILES, &Method::PUT) => {
-            let offset = offset
-                .parse()
-                .map_err(|_| Status::bad_request("the query must have the piece's offset"))?;
-            let piece = body.read(server, UPLOAD_PIECE_BYTES_MAX).await?;
-            volumes
-                .upload(node, upload, offset, piece)
-                .await
-                .map(|()| Body::empty())
-        }
-        _ => return Err(Status::method_not_allowed()),
-    };
-    answer.map(Response::new).map_err(Status::bad_request)
-}
-
-/// Answers a joining machine, which asks for the cluster's authority and for admission. These
-/// routes need no user.
-pub(super) async fn let_in(
-    server: &HttpServer,
-    parts: &Parts,
-    asked: &[u8],
-) -> Result<Response<Body>, Status> {
-    match (parts.uri.path(), &parts.method) {
-        (CA_PATH, &Method::GET) => {
-            let mut response = coracle_api::Response::text(
-                200,
-                server.api.keyring.identity().authority.certificate.clone(),
-            );
-            response.headers = vec![("content-type", "application/pem-certificate-chain".into())];
-            Ok(body::plain(response))
-        }
-        (JOIN_PATH, &Method::POST) => {
-            let Some(gate) = &server.access.gate else {
-                let message = "this cluster cannot have other machines: it is in memory, or its members share a process";
-                return Err(Status::bad_request(message));
-            };
-            let admission = gate.admit(&server.api, asked).await?;
-            Ok(json_response(&json!(admission)))
-        }
-        _ => Err(Status::method_not_allowed()),
+            .map_err(|why| coracle_engine::unavailable(&why))?;
     }
+    let found = tokio::task::spawn_blocking(move || server.images.inspect(&name)).await;
+    found.map_err(|error| Status::internal(format!("the image was not read: {error}")))?
 }
 
-/// The list of members, and how those stand that run.
-async fn members(server: &HttpServer) -> Value {
+pub(super) async fn list_images(server: &HttpServer) -> Result<ImageList, Status> {
+    let mut images = server.images.list()?;
+    images.extend(server.images.list_containers().await);
+    let images = coracle_node_driver::images::with_imported(images, server.api.copies().list());
+    Ok(ImageList { images })
+}
+
+pub(super) async fn import_image(
+    server: &Arc<HttpServer>,
+    image: NameParameters,
+    body: Body,
+) -> Result<ImportedImage, Status> {
+    let name = name(image)?;
+    let import = Box::pin(upload::image(server, name.clone(), body));
+    let (record, warning) = Box::pin(server.api.copies().import(&name, import)).await?;
+    Ok(ImportedImage { record, warning })
+}
+
+pub(super) async fn remove_image(server: &HttpServer, image: NameParameters) -> Result<(), Status> {
+    let name = name(image)?;
+    // Only other nodes may have a listed image, and each node removes a container image by itself.
+    let locally = |was_listed| {
+        server
+            .images
+            .remove(&name)
+            .or_else(|status| if was_listed { Ok(()) } else { Err(status) })
+    };
+    server
+        .api
+        .copies()
+        .remove(&name, locally)
+        .await
+        .map_err(|why| coracle_engine::unavailable(&why))?
+}
+
+/// Admits a joining machine. Returns its `Admission` as JSON.
+pub(super) async fn join(server: &HttpServer, application: &[u8]) -> Result<Bytes, Status> {
+    let Some(gate) = &server.access.gate else {
+        let message = "this cluster cannot have other machines: it is in memory, or its members share a process";
+        return Err(Status::bad_request(message));
+    };
+    let admission = gate.admit(&server.api, application).await?;
+    Ok(json!(admission).to_string().into())
+}
+
+/// The list of members, with the status of those that answer.
+pub(super) async fn members(server: &HttpServer) -> MemberList {
     let view = server.replica.view();
     let cluster = ClusterRecord::of(&view);
     let members = server.api.member_records().into_iter().map(|record| {
         let level = cluster.levels.get(&record.id).copied();
         member(server, record, level)
     });
-    json!({ "members": futures_util::future::join_all(members).await, "featureLevel": cluster.feature_level })
+    MemberList {
+        members: futures_util::future::join_all(members).await,
+        feature_level: cluster.feature_level,
+    }
 }
 
-async fn member(server: &HttpServer, record: MemberRecord, level: Option<u32>) -> Value {
+async fn member(server: &HttpServer, record: MemberRecord, feature_level: Option<u32>) -> Member {
     let report = server.api.peers.report(record.id).await;
-    let status = report.as_ref().map(|it| {
-        it.status
-            .as_ref()
-            .map_or_else(|| json!({"role": "Worker"}), |raft| json!(raft))
+    let status = report.as_ref().map(|report| match &report.status {
+        Some(raft) => MemberStatus::Raft(raft.clone()),
+        None => MemberStatus::Worker(WorkerStatus::default()),
     });
-    let version = report.map(|report| report.version);
     // A member publishes its token once it has saved the keys.
     let has_keys =
         server.api.peers.network().is_none() || server.api.keyring.trust().has_token_of(record.id);
-    json!({
-        "hasKeys": has_keys, "id": record.id, "name": record.name, "addresses": record.addresses, "wants": record.wants,
-        "status": status, "version": version, "featureLevel": level,
-    })
+    Member {
+        id: record.id.0,
+        name: record.name,
+        addresses: record.addresses,
+        wants: record.wants,
+        has_keys,
+        status,
+        version: report.map(|report| report.version),
+        feature_level,
+    }
 }
 
-/// Looks for other members at the address that a user gave in the query.
-async fn meet(server: &HttpServer, parts: &Parts) -> Result<Value, Status> {
-    let pairs = query(parts.uri.query().unwrap_or_default());
-    let address = pairs
-        .iter()
-        .find(|(key, _)| key == "address")
-        .map(|(_, value)| value.as_str())
-        .unwrap_or_default();
+/// Looks for other members at an address that a user gave.
+pub(super) async fn meet(server: &HttpServer, address: &str) -> Result<FoundMember, Status> {
     let Some(network) = server.api.peers.network() else {
         return Err(Status::bad_request(
             "the members of this cluster share a process, so they need no new addresses",
@@ -399,19 +183,26 @@ async fn meet(server: &HttpServer, parts: &Parts) -> Result<Value, Status> {
         .roster
         .named(met)
         .map_or_else(|| format!("member {}", met.0), |(_, name, _)| name);
-    Ok(json!({ "id": met, "name": name }))
+    Ok(FoundMember { id: met.0, name })
+}
+
+pub(super) async fn promote_member(
+    server: &HttpServer,
+    named: MemberParameters,
+) -> Result<(), Status> {
+    change_member(server, named, Wants::Voter).await.map(drop)
 }
 
 /// Changes a member's desired role. The leader then changes the Raft group. Returns the earlier
 /// record.
 async fn change_member(
     server: &HttpServer,
-    parts: &Parts,
+    named: MemberParameters,
     wants: Wants,
 ) -> Result<MemberRecord, Status> {
     for _ in 0..CHANGE_TRIES {
         let view = server.replica.view();
-        let record = named_member(&view, parts)?;
+        let record = named_member(&view, named)?;
         if wants != Wants::Removed {
             check_can_vote(&record)?;
         } else if !MemberRecord::all(&view)
@@ -445,7 +236,7 @@ async fn change_member(
 }
 
 /// Stops this process once another member leads, so that the client gets its answer first.
-fn stop_soon(server: &Arc<HttpServer>) {
+pub(super) fn stop_soon(server: &Arc<HttpServer>) {
     let server = Arc::clone(server);
     tokio::spawn(async move {
         server.replica.hand_over().await;
@@ -455,12 +246,12 @@ fn stop_soon(server: &Arc<HttpServer>) {
 
 /// Stops a member. The embedding program stops a local one, and a remote one gets a shutdown
 /// request.
-async fn stop_member(
+pub(super) async fn stop_member(
     server: &Arc<HttpServer>,
-    parts: &Parts,
+    named: MemberParameters,
     user: &UserInfo,
 ) -> Result<Response<Body>, Status> {
-    let member = named_member(&server.replica.view(), parts)?;
+    let member = named_member(&server.replica.view(), named)?;
     let Some(network) = server.api.peers.network() else {
         // Without a running member, no request could start one or end the process.
         let runs_beside =
@@ -475,19 +266,24 @@ async fn stop_member(
             )));
         }
         order(server, Order::Stop(member.id), &member)?;
-        return Ok(json_response(&json!({})));
+        return Ok(reply(StopMember, &Empty {}));
     };
     if member.id == network.me {
         stop_soon(server);
-        return Ok(json_response(&json!({})));
+        return Ok(reply(StopMember, &Empty {}));
     }
-    let shutdown = http::Request::post("/coracle/v1/shutdown").body(());
+    let shutdown = http::Request::post(Shutdown.target(&())).body(());
     let (mut parts, ()) = shutdown
         .map_err(|error| Status::internal(error.to_string()))?
         .into_parts();
     network
         .pass_on(member.id, user, &mut parts, Body::empty(), ())
         .await
+}
+
+pub(super) fn start_member(server: &HttpServer, named: MemberParameters) -> Result<(), Status> {
+    let member = named_member(&server.replica.view(), named)?;
+    order(server, Order::Start(member.id), &member)
 }
 
 /// Asks the embedding program to stop or start one of its members.
@@ -523,14 +319,15 @@ fn check_can_vote(member: &MemberRecord) -> Result<(), Status> {
 }
 
 /// Removes a member, and waits for the deletion of its node and its pods.
-async fn remove_member(server: &HttpServer, parts: &Parts) -> Result<Value, Status> {
-    let own = parts
-        .extensions
-        .get()
-        .and_then(|credential| server.api.keyring.trust().member_of(credential));
+pub(super) async fn remove_member(
+    server: &HttpServer,
+    named: MemberParameters,
+    client: Option<&Credential>,
+) -> Result<Removal, Status> {
+    let own = client.and_then(|credential| server.api.keyring.trust().member_of(credential));
     // Only this view is sure to have the member's pods.
     let before = server.replica.view();
-    let member = change_member(server, parts, Wants::Removed).await?;
+    let member = change_member(server, named, Wants::Removed).await?;
     let mut secrets = Vec::new();
     if member.wants == Wants::Worker {
         secrets.extend(
@@ -543,30 +340,28 @@ async fn remove_member(server: &HttpServer, parts: &Parts) -> Result<Value, Stat
     let is_node_deleted = removal::until_node_is_deleted(&server.replica, &member.name).await;
     let tokens = admit::sweep(&server.api).await;
     let has_keys = server.api.peers.network().is_some() && member.wants.is_full();
-    Ok(json!({
-        "hasKeys": has_keys,
-        "isNodeDeleted": is_node_deleted,
-        "revokedTokens": tokens,
-        "revokesClient": own == Some(member.id),
-        "secrets": secrets,
-    }))
+    Ok(Removal {
+        has_keys,
+        is_node_deleted,
+        revoked_tokens: tokens,
+        revokes_client: own == Some(member.id),
+        secrets,
+    })
 }
 
-fn named_member(view: &View, parts: &Parts) -> Result<MemberRecord, Status> {
-    let pairs = query(parts.uri.query().unwrap_or_default());
-    let id = pairs
-        .iter()
-        .find(|(key, _)| key == "id")
-        .and_then(|(_, value)| value.parse().ok())
-        .map(MemberId);
+fn named_member(view: &View, named: MemberParameters) -> Result<MemberRecord, Status> {
+    let id = named.id.map(MemberId);
     let member = id.and_then(|id| MemberRecord::find(view, id)).filter(stays);
     member
         .ok_or_else(|| Status::bad_request("there is no such member; `coracle members` lists them"))
 }
 
 /// Asks that the member of the query leads.
-async fn transfer_lead(server: &HttpServer, parts: &Parts) -> Result<(), Status> {
-    let member = named_member(&server.replica.view(), parts)?;
+pub(super) async fn transfer_lead(
+    server: &HttpServer,
+    named: MemberParameters,
+) -> Result<(), Status> {
+    let member = named_member(&server.replica.view(), named)?;
     check_can_vote(&member)?;
     let sent = server
         .replica
@@ -578,7 +373,7 @@ async fn transfer_lead(server: &HttpServer, parts: &Parts) -> Result<(), Status>
 }
 
 /// Refuses a client that is not in `system:masters`; `because` names the power that it would gain.
-fn check_is_master(client: &UserInfo, because: &str) -> Result<(), Status> {
+pub(super) fn check_is_master(client: &UserInfo, because: &str) -> Result<(), Status> {
     if client.is_master() {
         return Ok(());
     }
@@ -589,58 +384,32 @@ fn check_is_master(client: &UserInfo, because: &str) -> Result<(), Status> {
     Err(Status::failure(403, Some(Reason::Forbidden), message))
 }
 
-/// A JSON object with only these fields. An ignored mistake could prolong a credential, or leave a
-/// backup without its passphrase.
-fn object_with(body: &[u8], others: &[&str], texts: &[&str]) -> Result<Value, Status> {
-    let object: serde_json::Map<_, _> =
-        serde_json::from_slice(body).map_err(|error| Status::bad_request(error.to_string()))?;
-    for (name, value) in object
-        .iter()
-        .filter(|(name, _)| !others.contains(&name.as_str()))
-    {
-        if !texts.contains(&name.as_str()) {
-            return Err(Status::bad_request(format!(
-                "there is no field {name:?}, only {}",
-                [others, texts].concat().join(", ")
-            )));
-        }
-        if !matches!(value, Value::Null | Value::String(_)) {
-            return Err(Status::bad_request(format!("`{name}` must be a text")));
-        }
-    }
-    Ok(object.into())
-}
-
-/// A certificate for a user: `user`, `group`, `days` and the certificate `request` that the user's
-/// key signed.
-pub fn sign_user(server: &HttpServer, client: &UserInfo, body: &[u8]) -> Result<Value, Status> {
-    let asked = object_with(body, &["days"], &["user", "group", "request"])?;
-    if asked["group"]
-        .as_str()
-        .is_some_and(|group| group.starts_with("system:"))
-    {
+/// Signs a certificate for a user.
+pub fn sign_user(
+    server: &HttpServer,
+    client: &UserInfo,
+    asked: &UserRequest,
+) -> Result<UserCertificate, Status> {
+    let group = asked.group.as_deref();
+    if group.is_some_and(|group| group.starts_with("system:")) {
         check_is_master(
             client,
             "a group that begins with \"system:\" is reserved for the cluster",
         )?;
     }
-    let user = asked["user"].as_str().unwrap_or_default();
+    let user = asked.user.as_deref().unwrap_or_default();
     if user.is_empty() || user.len() > NAME_MAX || user.starts_with("system:") {
         let why =
             format!("a user's name has 1 to {NAME_MAX} bytes and does not begin with \"system:\"");
         return Err(Status::bad_request(why));
     }
-    let days = if asked["days"].is_null() {
-        DAYS_DEFAULT
-    } else {
-        asked["days"].as_i64().unwrap_or(0)
-    };
+    let days = asked.days.unwrap_or(DAYS_DEFAULT);
     if !(1..=DAYS_MAX).contains(&days) {
         return Err(Status::bad_request(format!(
             "a certificate is valid for 1 to {DAYS_MAX} days"
         )));
     }
-    let request = asked["request"].as_str().unwrap_or_default();
+    let request = asked.request.as_deref().unwrap_or_default();
     let signed = server
         .api
         .keyring
@@ -648,25 +417,41 @@ pub fn sign_user(server: &HttpServer, client: &UserInfo, body: &[u8]) -> Result<
         .authority
         .sign_user(
             request,
-            (user, asked["group"].as_str()),
-            days,
+            (user, group),
+            days as i64,
             server.replica.view().revision(),
         )
         .map_err(|error| {
             Status::bad_request(format!("the certificate request cannot be signed: {error}"))
         })?;
+    tracing::info!(user, group, "a certificate was signed");
+    Ok(UserCertificate {
+        certificate: signed.certificate,
+        expires: signed.expires.rfc3339(),
+    })
+}
+
+pub(super) async fn revoke_user(
+    server: &HttpServer,
+    client: &UserInfo,
+    user: NameParameters,
+) -> Result<(), Status> {
+    let name = name(user)?;
+    changes::revoke_user(&server.replica, &name).await?;
     tracing::info!(
-        user,
-        group = asked["group"].as_str(),
-        "a certificate was signed"
+        user = name,
+        by = client.name,
+        "a user's certificates are revoked"
     );
-    Ok(json!({ "certificate": signed.certificate, "expires": signed.expires.rfc3339() }))
+    Ok(())
 }
 
 /// Replaces the cluster's keys. The answer has this member's new token, because the client's own
 /// credential ends.
-async fn replace_keys(server: &HttpServer, client: &UserInfo) -> Result<Value, Status> {
-    check_is_master(client, "new keys end the credential of every client")?;
+pub(super) async fn replace_keys(
+    server: &HttpServer,
+    client: &UserInfo,
+) -> Result<NewCredentials, Status> {
     if server.access.stands_in {
         return Err(Status::bad_request(
             "the test suite has supplied this server's keys, so they cannot be replaced",
@@ -678,30 +463,19 @@ async fn replace_keys(server: &HttpServer, client: &UserInfo) -> Result<Value, S
     let _ = server.api.token_publisher(server.origin.id).publish().await;
     admit::sweep(&server.api).await;
     let identity = server.api.keyring.identity();
-    Ok(json!({ "caCertificate": identity.authority.certificate, "token": identity.token }))
+    Ok(NewCredentials {
+        ca_certificate: identity.authority.certificate.clone(),
+        token: identity.token.clone(),
+    })
 }
 
-/// Streams a backup. It contains the cluster's keys, so only `system:masters` may take it. The body
-/// may have a `passphrase` to seal it with, and `stateOnly` to leave out images and volumes.
-async fn snapshot(
+/// Streams a backup.
+pub(super) async fn snapshot(
     server: &Arc<HttpServer>,
     user: &UserInfo,
-    body: &[u8],
+    request: SnapshotRequest,
 ) -> Result<Response<Body>, Status> {
-    check_is_master(user, "a backup has the keys of the cluster")?;
-    let asked: Value = match body {
-        [] => Value::Null,
-        body => object_with(body, &["stateOnly"], &["passphrase"])?,
-    };
-    if !matches!(asked["stateOnly"], Value::Null | Value::Bool(_)) {
-        return Err(Status::bad_request("`stateOnly` must be true or false"));
-    }
-    let pieces = server
-        .save(
-            asked["passphrase"].as_str().map(str::to_owned),
-            asked["stateOnly"] != true,
-        )
-        .await?;
+    let pieces = server.save(request.passphrase, !request.state_only).await?;
     tracing::info!(user = user.name, "a backup is saved");
     let mut response = Response::new(Body::from_stream(pieces));
     response.headers_mut().insert(
@@ -711,21 +485,12 @@ async fn snapshot(
     Ok(response)
 }
 
-fn name(parts: &Parts) -> Result<String, Status> {
-    let pairs = query(parts.uri.query().unwrap_or_default());
-    let name = pairs
-        .into_iter()
-        .find(|(key, _)| key == "name")
-        .map(|(_, value)| value)
-        .unwrap_or_default();
+fn name(parameters: NameParameters) -> Result<String, Status> {
+    let name = parameters.name;
     if name.is_empty() || name.len() > NAME_MAX {
         return Err(Status::bad_request(format!(
             "the query must have a name of 1 to {NAME_MAX} bytes"
         )));
     }
     Ok(name)
-}
-
-fn json_response(value: &serde_json::Value) -> Response<Body> {
-    body::plain(coracle_api::Response::json(200, value.to_string()))
 }

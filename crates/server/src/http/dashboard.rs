@@ -13,13 +13,14 @@ use coracle_apiserver::TunnelSpec;
 use coracle_apiserver::rbac::check_request;
 use coracle_engine::MemberRecord;
 use coracle_network::tunnel::proxy::asked_host;
+use coracle_routes::types::{
+    ConnectionCount, ConnectionList, LinkRequest, Links, NewSession, SessionRequest, Workload,
+};
 use http::header::{AUTHORIZATION, CONTENT_SECURITY_POLICY, ORIGIN, UPGRADE};
 use http::request::Parts;
 use http::{HeaderValue, Method, Response};
-use serde::Deserialize;
-use serde_json::{Value, json};
 
-use super::{Certified, body, passed_headers};
+use super::Certified;
 use crate::http::HttpServer;
 
 pub(super) mod files;
@@ -28,13 +29,9 @@ pub mod sessions;
 pub use sessions::Sessions;
 use sessions::{LINK_LIFE, Session, TOKEN_PREFIX};
 
-/// The paths of [`serve`] begin with this.
-pub(super) const ROUTES: &str = "/coracle/v1/dashboard/";
 /// The life of a session in seconds: by default a working day.
 const SECONDS_DEFAULT: u64 = 8 * 3600;
 const SECONDS_MAX: u64 = 24 * 3600;
-/// The largest body of a request for a link or a session.
-pub(super) const BODY_BYTES_MAX: usize = 1024;
 
 /// The user of the session that an `Authorization` header names; `None` for any other credential.
 pub(super) fn authenticate(
@@ -139,91 +136,69 @@ pub(super) fn bearer(parts: &Parts) -> Option<&str> {
         .filter(|text| text.starts_with("Bearer "))
 }
 
-/// The body of a request for a link, or for a session.
-#[derive(Default, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-struct Asked {
-    seconds: Option<u64>,
-    code: String,
-}
-
-/// Answers a path below [`ROUTES`]. No role is needed, because a session has only its user's
-/// rights.
-pub(super) async fn serve(
-    server: &HttpServer,
-    parts: &Parts,
-    route: &str,
-    user: &UserInfo,
-    body: &[u8],
-) -> Result<Response<Body>, Status> {
-    if passed_headers(&parts.headers)
-        .iter()
-        .any(|(name, _)| name.starts_with("impersonate-"))
-    {
+pub(super) fn refuse_impersonation(request: &Request) -> Result<(), Status> {
+    let mut headers = request.headers.iter();
+    if headers.any(|(name, _)| name.starts_with("impersonate-")) {
         return Err(Status::bad_request(
             "the dashboard does not impersonate; use the other user's credentials",
         ));
     }
-    let asked = match body {
-        [] => Asked::default(),
-        body => {
-            serde_json::from_slice(body).map_err(|error| Status::bad_request(error.to_string()))?
-        }
-    };
-    let answer = match (route, &parts.method) {
-        ("session", &Method::POST) => {
-            check_origin(parts)?;
-            let (token, session) = server
-                .access
-                .sessions
-                .redeem(&asked.code, server.replica.now().wall)?;
-            tracing::info!(
-                user = session.user.name,
-                "a user signed in to the dashboard"
-            );
-            json!({"token": format!("{TOKEN_PREFIX}{token}"), "user": session.user.name, "expires": session.expires.rfc3339()})
-        }
-        _ if *user == UserInfo::anonymous() => {
-            return Err(forbidden("an anonymous client cannot use the dashboard"));
-        }
-        ("session", &Method::DELETE) => {
-            let session = parts.extensions.get::<Session>();
-            session
-                .ok_or_else(|| Status::bad_request("the request names no dashboard session"))?
-                .ended
-                .cancel();
-            json!({})
-        }
-        ("links", &Method::POST) => link(
-            server,
-            parts,
-            user,
-            asked.seconds.unwrap_or(SECONDS_DEFAULT),
-        )?,
-        ("calls", &Method::GET) => calls(server, user).await,
-        ("session" | "links" | "calls", _) => return Err(Status::method_not_allowed()),
-        _ => return Err(Status::unknown_path()),
-    };
-    Ok(body::plain(coracle_api::Response::json(
-        200,
-        answer.to_string(),
-    )))
+    Ok(())
+}
+
+/// Every other user may use the dashboard without a role, because a session has only its user's
+/// rights.
+pub(super) fn refuse_anonymous(user: &UserInfo) -> Result<(), Status> {
+    if *user == UserInfo::anonymous() {
+        return Err(forbidden("an anonymous client cannot use the dashboard"));
+    }
+    Ok(())
+}
+
+/// Exchanges the code of a link for a session.
+pub(super) fn sign_in(
+    server: &HttpServer,
+    parts: &Parts,
+    request: &SessionRequest,
+) -> Result<NewSession, Status> {
+    check_origin(parts)?;
+    let now = server.replica.now().wall;
+    let (token, session) = server.access.sessions.redeem(&request.code, now)?;
+    tracing::info!(
+        user = session.user.name,
+        "a user signed in to the dashboard"
+    );
+    Ok(NewSession {
+        token: format!("{TOKEN_PREFIX}{token}"),
+        user: session.user.name,
+        expires: session.expires.rfc3339(),
+    })
+}
+
+pub(super) fn sign_out(parts: &Parts) -> Result<(), Status> {
+    let session = parts
+        .extensions
+        .get::<Session>()
+        .ok_or_else(|| Status::bad_request("the request names no dashboard session"))?;
+    session.ended.cancel();
+    Ok(())
 }
 
 /// A one-time link at each address of this member. The code is in the fragment, which reaches no
 /// log and no referrer.
-fn link(
+pub(super) fn link(
     server: &HttpServer,
     parts: &Parts,
     user: &UserInfo,
-    seconds: u64,
-) -> Result<Value, Status> {
+    request: LinkRequest,
+) -> Result<Links, Status> {
     // A browser may present a client certificate unasked, for any page.
     if parts.extensions.get::<Session>().is_some() || parts.headers.contains_key(ORIGIN) {
         return Err(forbidden(
             "a browser cannot make a link; run `coracle dashboard`",
         ));
     }
+    let seconds = request.seconds.unwrap_or(SECONDS_DEFAULT);
     if !(1..=SECONDS_MAX).contains(&seconds) {
         return Err(Status::bad_request(format!(
             "a session lasts 1 to {SECONDS_MAX} seconds"
@@ -255,14 +230,17 @@ fn link(
         .chain(others)
         .map(|host| format!("https://{host}{}#code={code}", files::ROOT))
         .collect();
-    Ok(
-        json!({"links": links, "linkSeconds": LINK_LIFE.as_secs(), "user": user.name, "expires": expires}),
-    )
+    Ok(Links {
+        links,
+        link_seconds: LINK_LIFE.as_secs(),
+        user: user.name.clone(),
+        expires,
+    })
 }
 
 /// The connections to Services on all members. The user must be able to list the Service and the
 /// caller's pods.
-pub async fn calls(server: &HttpServer, user: &UserInfo) -> Value {
+pub(super) async fn calls(server: &HttpServer, user: &UserInfo) -> ConnectionList {
     let (reports, is_complete) = server.api.traffic().await;
     let mut sums = BTreeMap::new();
     for service in &reports {
@@ -288,10 +266,22 @@ pub async fn calls(server: &HttpServer, user: &UserInfo) -> Value {
     sums.retain(|(namespace, _, from), _| {
         visible.contains(namespace) && from.is_none_or(|from| may_list("pods", &from.namespace))
     });
-    let items = sums.into_iter().map(|((namespace, service, from), connections)| {
-        json!({"namespace": namespace, "service": service, "from": from, "connections": connections})
-    });
-    json!({"items": items.collect::<Vec<_>>(), "complete": is_complete})
+    let items = sums.into_iter().map(
+        |((namespace, service, from), connections)| ConnectionCount {
+            namespace: namespace.clone(),
+            service: service.clone(),
+            from: from.map(|from| Workload {
+                resource: from.resource.clone(),
+                namespace: from.namespace.clone(),
+                name: from.name.clone(),
+            }),
+            connections,
+        },
+    );
+    ConnectionList {
+        items: items.collect(),
+        complete: is_complete,
+    }
 }
 
 fn forbidden(why: &str) -> Status {

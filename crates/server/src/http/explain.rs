@@ -9,25 +9,20 @@ use std::time::Duration;
 use axum::body::Body;
 use coracle_api::name::path_segment_name;
 use coracle_api::resources::kind_of;
-use coracle_api::{Method, ObjectKey, Registry, Request, Status, UserInfo};
+use coracle_api::{Method, ObjectKey, Registry, Request, Status};
 use coracle_apiserver::rbac::check_request;
 use coracle_engine::Published as _;
+use coracle_routes::Operation as _;
+use coracle_routes::table::ListMembers;
+use coracle_routes::types::{ExplainParameters, StatusParameters};
 use coracle_store::View;
 use coracle_why::{Explanation, KINDS, Log, Members, Overview, Sight};
-use http::Response;
-use http::request::Parts;
-use serde_json::json;
 use tokio::time::timeout;
 use tower::ServiceExt as _;
 
-use super::{Trusted, body, method, passed_headers, query, router};
+use super::{Trusted, router};
 use crate::http::HttpServer;
 
-const WHY: &str = "/coracle/v1/why";
-/// The paths of this module.
-pub(super) const PATHS: [&str; 2] = [WHY, "/coracle/v1/status"];
-/// The permission for this path covers the facts about members and machines.
-const MEMBERS: &str = "/coracle/v1/members";
 /// How long the leader or a node may take. An explanation is needed most when they do not answer.
 const WAIT: Duration = Duration::from_secs(2);
 /// How many lines at the end of a log are read. The cause of a crash comes before its stack, and Go
@@ -36,56 +31,59 @@ const LOG_LINES: usize = 500;
 /// As much as a node keeps of a log. A lower limit would cut the end off.
 const LOG_BYTES_MAX: usize = 1 << 20;
 
-pub(super) async fn serve(
+pub(super) async fn why(
     server: &Arc<HttpServer>,
-    parts: &Parts,
-    path: &str,
-    user: &UserInfo,
-) -> Result<Response<Body>, Status> {
-    let mut request = Request::new(method(&parts.method)?, path, user.clone());
-    request.headers = passed_headers(&parts.headers);
-    request.query = query(parts.uri.query().unwrap_or_default());
-    if user.name == UserInfo::anonymous().name {
-        check_request(&server.api.options, &server.replica.view(), &request)?;
-    }
-    if request.method != Method::Get {
-        return Err(Status::method_not_allowed());
-    }
-    let is_current = matches!(timeout(WAIT, server.replica.read()).await, Ok(Ok(())));
-    let view = if is_current {
-        server.replica.view()
-    } else {
-        server.replica.last_view()
-    };
-    let stale = (!is_current)
-        .then(|| "the newest state: no leader answers, so this is the last known one".to_owned());
-    let caller = Caller {
-        server,
-        view,
-        request,
-    };
-    let answer = if path == WHY {
-        let mut explanation = caller.why().await?;
-        explanation.unread.extend(stale);
-        json!(explanation)
-    } else {
-        let mut overview = caller.status().await;
-        overview.unread.extend(stale);
-        json!(overview)
-    };
-    Ok(body::plain(coracle_api::Response::json(
-        200,
-        answer.to_string(),
-    )))
+    request: &Request,
+    object: ExplainParameters,
+) -> Result<Explanation, Status> {
+    let caller = Caller::new(server, request).await;
+    let mut explanation = caller.why(&object).await?;
+    explanation.unread.extend(caller.staleness());
+    Ok(explanation)
+}
+
+pub(super) async fn status(
+    server: &Arc<HttpServer>,
+    request: &Request,
+    scope: StatusParameters,
+) -> Overview {
+    let caller = Caller::new(server, request).await;
+    let mut overview = caller.status(&scope.namespace).await;
+    overview.unread.extend(caller.staleness());
+    overview
 }
 
 struct Caller<'a> {
     server: &'a Arc<HttpServer>,
     view: View,
-    request: Request,
+    /// Whether the view has every acknowledged write.
+    is_current: bool,
+    request: &'a Request,
 }
 
-impl Caller<'_> {
+impl<'a> Caller<'a> {
+    async fn new(server: &'a Arc<HttpServer>, request: &'a Request) -> Self {
+        let is_current = matches!(timeout(WAIT, server.replica.read()).await, Ok(Ok(())));
+        let view = if is_current {
+            server.replica.view()
+        } else {
+            server.replica.last_view()
+        };
+        Self {
+            server,
+            view,
+            is_current,
+            request,
+        }
+    }
+
+    /// The note for an answer from an old view.
+    fn staleness(&self) -> Option<String> {
+        (!self.is_current).then(|| {
+            "the newest state: no leader answers, so this is the last known one".to_owned()
+        })
+    }
+
     /// Whether the caller may get a path. The headers carry an impersonation.
     fn check(&self, path: &str) -> Result<(), Status> {
         let request = Request::new(Method::Get, path, self.request.user.clone());
@@ -117,14 +115,14 @@ impl Caller<'_> {
 
     /// Asks each member, because a connection to a machine that has just died still looks open.
     async fn members(&self) -> Option<Members> {
-        self.check(MEMBERS).ok()?;
+        // The permission for this route covers the facts about members and machines.
+        self.check(&ListMembers::ROUTE.full_path()).ok()?;
         Some(self.server.probe_members().await)
     }
 
-    async fn status(&self) -> Overview {
+    async fn status(&self, namespace: &str) -> Overview {
         let members = self.members().await;
         let machine = members.is_some().then(|| self.server.machine_facts());
-        let namespace = self.request.param("namespace").unwrap_or_default();
         let members = members.as_ref();
         let mut overview = self.look(members, &[], |sight| {
             coracle_why::overview(sight, namespace, machine)
@@ -151,17 +149,18 @@ impl Caller<'_> {
     }
 
     /// Without a kind, the first of [`KINDS`] that has an object of this name for the caller.
-    fn subject(&self) -> Result<ObjectKey, Status> {
-        if let Some(kind) = self.request.param("kind").filter(|kind| !kind.is_empty()) {
-            return self.subject_of(kind);
+    fn subject(&self, object: &ExplainParameters) -> Result<ObjectKey, Status> {
+        if !object.kind.is_empty() {
+            return self.subject_of(&object.kind, object);
         }
-        let mut keys = KINDS.iter().filter_map(|kind| self.subject_of(kind).ok());
+        let mut keys = KINDS
+            .iter()
+            .filter_map(|kind| self.subject_of(kind, object).ok());
         keys.find(|key| self.view.object(key).is_some())
-            .map_or_else(|| self.subject_of("Pod"), Ok)
+            .map_or_else(|| self.subject_of("Pod", object), Ok)
     }
 
-    fn subject_of(&self, kind: &str) -> Result<ObjectKey, Status> {
-        let param = |name| self.request.param(name).filter(|value| !value.is_empty());
+    fn subject_of(&self, kind: &str, object: &ExplainParameters) -> Result<ObjectKey, Status> {
         let registry = Registry::builtin();
         let resource = registry
             .by_name(kind)
@@ -172,23 +171,22 @@ impl Caller<'_> {
                 KINDS.join(", ")
             ))
         })?;
-        let namespace = if resource.namespaced {
-            param("namespace").unwrap_or("default")
-        } else {
-            ""
+        let namespace = match object.namespace.as_str() {
+            _ if !resource.namespaced => "",
+            "" => "default",
+            namespace => namespace,
         };
         let invalid = || Status::bad_request("the object needs a valid name and namespace");
-        let key = ObjectKey::new(
-            resource.group_resource.clone(),
-            namespace,
-            param("name").ok_or_else(invalid)?,
-        );
+        if object.name.is_empty() {
+            return Err(invalid());
+        }
+        let key = ObjectKey::new(resource.group_resource.clone(), namespace, &object.name);
         self.check(&path_of(&key).ok_or_else(invalid)?)?;
         Ok(key)
     }
 
-    async fn why(&self) -> Result<Explanation, Status> {
-        let key = self.subject()?;
+    async fn why(&self, object: &ExplainParameters) -> Result<Explanation, Status> {
+        let key = self.subject(object)?;
         let members = self.members().await;
         let explain = |logs: &[Log]| {
             self.look(members.as_ref(), logs, |sight| {

@@ -14,12 +14,12 @@ use futures_util::stream::{
     BoxStream, {self},
 };
 use futures_util::{Stream, StreamExt as _};
-use serde::Deserialize;
-use serde_json::{Value, json};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::fault::injector::{Exchange, Hold, Injector};
+use crate::fault::injector::{Exchange, Hold, Injector, Rule};
 use crate::fault::{Effect, Fault, Subject, without_group};
 
 /// Marks the requests of a test's client, which has faults of its own.
@@ -244,28 +244,29 @@ impl Watch {
     }
 }
 
-/// Lists, adds or removes the faults of this process. The caller has authorized the request.
-pub(super) fn serve(
-    injector: Option<&Injector>,
-    view: &View,
-    method: &http::Method,
-    body: &[u8],
-) -> Result<Value, Status> {
-    let Some(injector) = injector else {
-        return Err(Status::bad_request(
-            "this server injects no faults; start it with --allow-faults",
-        ));
-    };
-    match *method {
-        http::Method::GET => {}
-        http::Method::DELETE => injector.heal(),
-        http::Method::POST => {
-            let faults = read(body, view).map_err(Status::bad_request)?;
-            injector.inject(faults).map_err(Status::bad_request)?;
-        }
-        _ => return Err(Status::method_not_allowed()),
-    }
-    Ok(json!({ "items": injector.rules() }))
+/// The injected faults of this process.
+#[derive(Serialize)]
+struct FaultList {
+    /// The faults in the order of their injection.
+    items: Vec<Rule>,
+}
+
+/// The injector of a server that allows faults.
+pub(super) fn injector(injector: Option<&Injector>) -> Result<&Injector, Status> {
+    injector.ok_or_else(|| {
+        Status::bad_request("this server injects no faults; start it with --allow-faults")
+    })
+}
+
+/// The [`FaultList`] as JSON.
+pub(super) fn list(injector: &Injector) -> Bytes {
+    let items = injector.rules();
+    json!(FaultList { items }).to_string().into()
+}
+
+pub(super) fn inject(injector: &Injector, view: &View, body: &[u8]) -> Result<(), Status> {
+    let faults = read(body, view).map_err(Status::bad_request)?;
+    injector.inject(faults).map_err(Status::bad_request)
 }
 
 /// One fault or a list of them.

@@ -4,7 +4,7 @@
 use axum::body::{Body, HttpBody as _};
 use bytes::Bytes;
 use coracle_api::{Reason, Status};
-use coracle_manifest::route::MANIFEST_BYTES_MAX;
+use coracle_routes::table::MANIFEST_BYTES_MAX;
 use http_body_util::BodyExt as _;
 use tokio::time::{Instant, timeout_at};
 

@@ -16,6 +16,7 @@ use coracle_replica::inbox::Message;
 use coracle_replica::metrics::Metrics;
 use coracle_replica::replica::{Replica, stopping};
 use coracle_replica::supervisor::Supervisor;
+use coracle_routes::types::{NewToken, TokenRequest};
 use serde_json::{Value, json};
 use tokio::sync::{Semaphore, oneshot};
 
@@ -85,8 +86,8 @@ impl HttpServer {
     pub async fn join_token(
         &self,
         client: Option<&Credential>,
-        asked: &Value,
-    ) -> Result<Value, Status> {
+        asked: &TokenRequest,
+    ) -> Result<NewToken, Status> {
         self.replica.check_is_full()?;
         if self.access.gate.is_none() {
             let message = "no other machine can join this cluster: it is in memory, or its members share a process";

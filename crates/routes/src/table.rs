@@ -1,0 +1,319 @@
+//! The route table.
+//!
+//! A row reads `Name: METHOD "path" (Parameters, Request) -> Response { rules }`. It states only
+//! the rules that differ from [`Rules::DEFAULT`].
+
+use coracle_api::cluster::settings::ClusterSettings;
+use coracle_key_value::VALUE_BYTES_MAX;
+use coracle_why::{Explanation, Overview};
+
+use crate::payload::{Binary, Fields, Json, Manifest, NoBody, OrDefault, Payload, Pem, Wave};
+use crate::route::{Consistency, Operation, Permission, Route, Rules, Slot};
+#[allow(clippy::wildcard_imports, reason = "the table names every type")]
+use crate::types::*;
+
+/// The largest JSON request. The longest one has a certificate signing request.
+pub const JSON_BYTES_MAX: usize = 64 << 10;
+/// The largest request for a dashboard link or session.
+pub const DASHBOARD_BYTES_MAX: usize = 1024;
+/// The largest manifest in one request.
+pub const MANIFEST_BYTES_MAX: usize = 8 << 20;
+/// The largest call of a component, and the largest result. wasmtime's values take up to 40 times
+/// as much memory while the call runs.
+pub const CALL_BYTES_MAX: usize = 1028 << 10;
+/// The largest piece of a volume's upload.
+pub const UPLOAD_PIECE_BYTES_MAX: usize = 1 << 20;
+
+const TRANSFERS: Permission = Permission::Masters {
+    because: "this route reaches the images and the volumes of every namespace",
+};
+const FAULTS: Permission = Permission::Masters {
+    because: "a fault reaches the requests of every user",
+};
+
+/// Turns each row into a unit struct that implements [`Operation`], a variant of [`RouteId`], and
+/// an element of [`ROUTES`].
+macro_rules! routes {
+    ($(
+        $(#[doc = $doc:literal])+
+        $name:ident: $method:ident $path:literal ($parameters:ty, $request:ty) -> $response:ty {
+            $($rule:ident: $value:expr,)*
+        }
+    )+) => {
+        /// The name of a row, for the server to dispatch on.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        pub enum RouteId {
+            $($(#[doc = $doc])+ $name,)+
+        }
+
+        /// All rows, in the order in which the server tries them.
+        pub const ROUTES: &[&Route] = &[$($name::ROUTE,)+];
+
+        $(
+            $(#[doc = $doc])+
+            #[derive(Clone, Copy, Debug)]
+            pub struct $name;
+
+            impl Operation for $name {
+                const ROUTE: &'static Route = &Route {
+                    id: RouteId::$name,
+                    description: concat!($($doc, "\n"),+),
+                    method: http::Method::$method,
+                    path: $path,
+                    rules: Rules { $($rule: $value,)* ..Rules::DEFAULT },
+                    parameters: std::any::type_name::<$parameters>,
+                    request: <$request>::content,
+                    response: <$response>::content,
+                };
+                type Parameters = $parameters;
+                type Request = $request;
+                type Response = $response;
+            }
+        )+
+    };
+}
+
+routes! {
+    // Manifests
+
+    /// Applies every object of a manifest.
+    ///
+    /// The response is JSON if `Accept` names `application/json`, and otherwise a line of text for
+    /// each object. A failed apply also responds with its report, under the status code in `code`.
+    Apply: POST "/apply" (ApplyParameters, Manifest) -> ApplyReport {
+        permission: Permission::PerObject,
+        body_bytes_max: Some(MANIFEST_BYTES_MAX),
+        slot: Slot::RequestThenStream,
+    }
+    /// Deletes every object of a manifest.
+    ///
+    /// The response is like that of an apply. A deletion takes only the parameters `namespace`,
+    /// `dryRun` and `wait`.
+    Delete: POST "/delete" (ApplyParameters, Manifest) -> ApplyReport {
+        permission: Permission::PerObject,
+        body_bytes_max: Some(MANIFEST_BYTES_MAX),
+        slot: Slot::RequestThenStream,
+    }
+
+    // Health
+
+    /// Summarizes the health of the cluster.
+    GetStatus: GET "/status" (StatusParameters, NoBody) -> Json<Overview> {
+        permission: Permission::PerObject,
+    }
+    /// Explains the state of an object.
+    Explain: GET "/why" (ExplainParameters, NoBody) -> Json<Explanation> {
+        permission: Permission::PerObject,
+    }
+    /// Lists the node ports that this member has opened.
+    ListPorts: GET "/ports" ((), NoBody) -> Json<OpenPorts> {}
+
+    // The key-value store and component calls
+
+    /// Lists the key-value buckets of a namespace.
+    ListBuckets: GET "/namespaces/{namespace}/keyvalues"
+        (NamespaceParameters, NoBody) -> Json<BucketList> {
+        permission: Permission::KeyValues { verb: "list" },
+        slot: Slot::Stream,
+    }
+    /// Lists the keys of a bucket.
+    ListKeys: GET "/namespaces/{namespace}/keyvalues/{serviceAccount}/{bucket}/keys"
+        (BucketParameters, NoBody) -> Json<KeyList> {
+        permission: Permission::KeyValues { verb: "list" },
+        slot: Slot::Stream,
+    }
+    /// Deletes all keys of a bucket.
+    ClearBucket: DELETE "/namespaces/{namespace}/keyvalues/{serviceAccount}/{bucket}/keys"
+        (BucketParameters, NoBody) -> Json<DeletedKeys> {
+        permission: Permission::KeyValues { verb: "deletecollection" },
+        slot: Slot::Stream,
+    }
+    /// Reads the value of a key.
+    GetValue: GET "/namespaces/{namespace}/keyvalues/{serviceAccount}/{bucket}/value"
+        (KeyParameters, NoBody) -> Binary {
+        permission: Permission::KeyValues { verb: "get" },
+        slot: Slot::Stream,
+    }
+    /// Writes the value of a key.
+    SetValue: PUT "/namespaces/{namespace}/keyvalues/{serviceAccount}/{bucket}/value"
+        (KeyParameters, Binary) -> Json<Empty> {
+        permission: Permission::KeyValues { verb: "update" },
+        body_bytes_max: Some(VALUE_BYTES_MAX),
+        slot: Slot::Stream,
+    }
+    /// Deletes a key.
+    DeleteValue: DELETE "/namespaces/{namespace}/keyvalues/{serviceAccount}/{bucket}/value"
+        (KeyParameters, NoBody) -> Json<Empty> {
+        permission: Permission::KeyValues { verb: "delete" },
+        slot: Slot::Stream,
+    }
+    /// Calls a function that a pod's component exports.
+    ///
+    /// The body is a call in WAVE, such as `add(1, 2)`. A browser must send it as
+    /// `application/wave`. The response is the result as one line of WAVE, or empty.
+    CallComponent: POST "/namespaces/{namespace}/{resource}/{name}/call"
+        (CallParameters, Wave) -> Wave {
+        permission: Permission::Call,
+        body_bytes_max: Some(CALL_BYTES_MAX),
+        slot: Slot::Stream,
+    }
+
+    // Images and volumes
+
+    /// Describes one image, if the request has a query.
+    InspectImage: GET "/images" (NameParameters, NoBody) -> Json<ImageDetails> {
+        needs_query: true,
+    }
+    /// Lists the images.
+    ListImages: GET "/images" ((), NoBody) -> Json<ImageList> {}
+    /// Imports a WebAssembly program or the archive of a container image.
+    ImportImage: PUT "/images" (NameParameters, Binary) -> Json<ImportedImage> {}
+    /// Removes an image and its compiled code from all nodes.
+    RemoveImage: DELETE "/images" (NameParameters, NoBody) -> Json<Empty> {}
+    /// Asks this member to keep a copy of an imported image. Members send this to each other.
+    OfferImage: POST "/images/offer" (TransferParameters, NoBody) -> NoBody {
+        permission: TRANSFERS,
+    }
+    /// Streams a node's copy of an image. Members send this to each other.
+    ReadImage: GET "/images/contents" (TransferParameters, NoBody) -> Binary {
+        permission: TRANSFERS,
+    }
+    /// Streams the files of a local volume as an archive. Members send this to each other.
+    ReadVolume: GET "/volumes/files" (TransferParameters, NoBody) -> Binary {
+        permission: TRANSFERS,
+    }
+    /// Uploads one piece of the archive from which a node restores a volume.
+    UploadVolume: PUT "/volumes/files" (UploadParameters, Binary) -> NoBody {
+        permission: TRANSFERS,
+        body_bytes_max: Some(UPLOAD_PIECE_BYTES_MAX),
+    }
+
+    // Members
+
+    /// Lists the members, with the status of those that answer.
+    ListMembers: GET "/members" ((), NoBody) -> Json<MemberList> {
+        consistency: Consistency::Local,
+    }
+    /// Gives this member the address of a peer that it cannot find.
+    MeetMember: POST "/members/meet" (AddressParameters, NoBody) -> Json<FoundMember> {
+        consistency: Consistency::Local,
+        is_served_by_workers: true,
+    }
+    /// Asks the leader to hand its leadership to a member.
+    TransferLeader: POST "/members/transfer-leader" (MemberParameters, NoBody) -> Json<Empty> {}
+    /// Makes a member a voter.
+    PromoteMember: POST "/members/promote" (MemberParameters, NoBody) -> Json<Empty> {
+        consistency: Consistency::Linearizable,
+    }
+    /// Removes a member permanently, with its node and its pods.
+    RemoveMember: POST "/members/remove" (MemberParameters, NoBody) -> Json<Removal> {
+        consistency: Consistency::Linearizable,
+        may_revoke_caller: true,
+    }
+    /// Stops a member.
+    StopMember: POST "/members/stop" (MemberParameters, NoBody) -> Json<Empty> {}
+    /// Starts a stopped member that shares this process.
+    StartMember: POST "/members/start" (MemberParameters, NoBody) -> Json<Empty> {}
+    /// Stops this process. A leader first hands its leadership over.
+    Shutdown: POST "/shutdown" ((), NoBody) -> Json<Empty> {
+        consistency: Consistency::Local,
+        is_served_by_workers: true,
+    }
+
+    // Joining
+
+    /// Returns the certificate of the cluster's CA. A joining machine checks it against its token.
+    GetCa: GET "/ca" ((), NoBody) -> Pem {
+        permission: Permission::Public,
+    }
+    /// Admits a machine that has a join token. `coracle join` sends this.
+    Join: POST "/join" ((), JoinRequest) -> JoinResponse {
+        permission: Permission::Public,
+        body_bytes_max: Some(JSON_BYTES_MAX),
+    }
+    /// Lists the join tokens, without their secrets.
+    ListTokens: GET "/tokens" ((), NoBody) -> Json<TokenList> {}
+    /// Creates a join token.
+    CreateToken: POST "/tokens" ((), Fields<TokenRequest>) -> Json<NewToken> {
+        permission: Permission::Masters { because: "a joining machine gets the cluster's keys" },
+        body_bytes_max: Some(JSON_BYTES_MAX),
+        consistency: Consistency::Linearizable,
+    }
+    /// Revokes a join token. The members that joined with it stay.
+    RevokeToken: DELETE "/tokens" (TokenParameters, NoBody) -> Json<Empty> {
+        consistency: Consistency::Linearizable,
+    }
+
+    // Credentials
+
+    /// Signs a client certificate for a user.
+    ///
+    /// Only `system:masters` may name a group that begins with `system:`.
+    SignUser: POST "/users" ((), Fields<UserRequest>) -> Json<UserCertificate> {
+        body_bytes_max: Some(JSON_BYTES_MAX),
+        consistency: Consistency::Linearizable,
+    }
+    /// Revokes all certificates that name a user.
+    RevokeUser: POST "/users/revoke" (NameParameters, NoBody) -> Json<Empty> {
+        permission: Permission::Masters { because: "a revocation can lock out any user" },
+        consistency: Consistency::Linearizable,
+        may_revoke_caller: true,
+    }
+    /// Replaces the cluster's CAs, its ServiceAccount key and all tokens.
+    ReplaceKeys: POST "/keys/replace" ((), NoBody) -> Json<NewCredentials> {
+        permission: Permission::Masters { because: "new keys end the credential of every client" },
+        consistency: Consistency::Linearizable,
+        may_revoke_caller: true,
+    }
+
+    // Settings and backups
+
+    /// Returns the cluster-wide settings.
+    GetSettings: GET "/settings" ((), NoBody) -> Json<ClusterSettings> {}
+    /// Changes the named settings, and returns all of them.
+    ChangeSettings: PUT "/settings" ((), Json<SettingsChange>) -> Json<ClusterSettings> {
+        body_bytes_max: Some(JSON_BYTES_MAX),
+    }
+    /// Streams an encrypted backup of the cluster.
+    SaveSnapshot: POST "/snapshot" ((), OrDefault<Fields<SnapshotRequest>>) -> Binary {
+        permission: Permission::Masters { because: "a backup has the keys of the cluster" },
+        body_bytes_max: Some(JSON_BYTES_MAX),
+    }
+
+    // Fault injection
+
+    /// Lists the injected faults. The server must run with `--allow-faults`.
+    ListFaults: GET "/faults" ((), NoBody) -> FaultList {
+        permission: FAULTS,
+    }
+    /// Injects a fault or an array of faults, and lists all of them.
+    InjectFaults: POST "/faults" ((), NewFaults) -> FaultList {
+        permission: FAULTS,
+        body_bytes_max: Some(JSON_BYTES_MAX),
+    }
+    /// Removes all injected faults.
+    RemoveFaults: DELETE "/faults" ((), NoBody) -> FaultList {
+        permission: FAULTS,
+    }
+
+    // The dashboard
+
+    /// Creates a one-time link that signs the caller in to the dashboard.
+    CreateLink: POST "/dashboard/links" ((), OrDefault<Json<LinkRequest>>) -> Json<Links> {
+        permission: Permission::DashboardUser,
+        body_bytes_max: Some(DASHBOARD_BYTES_MAX),
+    }
+    /// Ends the caller's dashboard session.
+    SignOut: DELETE "/dashboard/session" ((), NoBody) -> Json<Empty> {
+        permission: Permission::DashboardUser,
+    }
+    /// Exchanges the code of a link for a session. Only the dashboard's own origin may send this.
+    SignIn: POST "/dashboard/session" ((), OrDefault<Json<SessionRequest>>) -> Json<NewSession> {
+        permission: Permission::DashboardLink,
+        body_bytes_max: Some(DASHBOARD_BYTES_MAX),
+    }
+    /// Counts the connections to each Service, by the workload that made them.
+    ListConnections: GET "/dashboard/calls" ((), NoBody) -> Json<ConnectionList> {
+        permission: Permission::DashboardUser,
+    }
+}

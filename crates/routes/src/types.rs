@@ -1,0 +1,32 @@
+//! The parameters, requests and responses of the routes. Times are RFC 3339 strings.
+//!
+//! A CLI and a member of different versions work together, so a field is never renamed or removed,
+//! and a new field needs a serde default.
+
+mod cluster;
+mod credentials;
+mod dashboard;
+mod images;
+mod key_values;
+mod members;
+
+use serde::{Deserialize, Serialize};
+
+pub use cluster::*;
+pub use credentials::*;
+pub use dashboard::*;
+pub use images::*;
+pub use key_values::*;
+pub use members::*;
+
+/// The response of an operation that has nothing to report.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct Empty {}
+
+/// Names an image or a user.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NameParameters {
+    /// The name, of 1 to 512 bytes. It is required.
+    pub name: String,
+}

@@ -1,0 +1,133 @@
+//! Manifests, health, settings, backups and faults.
+
+use coracle_api::cluster::settings::PodSecurityLevel;
+use serde::{Deserialize, Serialize};
+
+use crate::payload::{RawJson, flag, text};
+
+/// The options of an apply or a deletion. The server refuses any other parameter.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct ApplyParameters {
+    /// The namespace of objects that state none, instead of `default`.
+    pub namespace: Option<String>,
+    /// The owner of the applied fields, instead of `coracle`.
+    pub field_manager: Option<String>,
+    /// `true` takes over the fields that another manager has set to other values.
+    pub force: Option<String>,
+    /// `true` or `All` checks the objects and writes nothing.
+    pub dry_run: Option<String>,
+    /// `true` deletes the members of the ApplySet that the manifest no longer has.
+    pub prune: Option<String>,
+    /// The parent of the ApplySet, as `NAME` or `RESOURCE[.GROUP]/NAME`. It goes with `prune`.
+    pub apply_set: Option<String>,
+    /// How long to wait until the objects are ready or gone, such as `90s` or `5m`; at most an
+    /// hour.
+    pub wait: Option<String>,
+}
+
+/// What became of each object of a manifest.
+#[derive(Debug)]
+pub enum ApplyReport {}
+
+impl RawJson for ApplyReport {
+    const TYPE_NAME: &'static str = "coracle_manifest::Report";
+}
+
+/// Narrows the status of a cluster.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct StatusParameters {
+    /// Counts only the pods and Services of this namespace. Empty means all namespaces.
+    pub namespace: String,
+}
+
+/// Names the object to explain.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ExplainParameters {
+    /// The object's kind, by any name that kubectl accepts. Without one, the server tries each
+    /// kind.
+    pub kind: String,
+    /// The object's namespace, instead of `default`.
+    pub namespace: String,
+    /// The object's name. It is required.
+    pub name: String,
+}
+
+/// The node ports that a member has opened.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct OpenPorts {
+    /// The TCP port numbers.
+    pub tcp: Vec<u16>,
+}
+
+/// The settings to change. The others keep their values; the response describes each setting.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase", deny_unknown_fields)]
+pub struct SettingsChange {
+    /// 2 to 3,600 seconds.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub node_grace_seconds: Option<u64>,
+    /// 0 to 86,400 seconds.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub pod_toleration_seconds: Option<u64>,
+    /// 5 to 2,592,000 seconds.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub voter_silence_seconds: Option<u64>,
+    /// Whether the server refuses new `externalIPs` to every user.
+    #[serde(
+        rename = "denyServiceExternalIPs",
+        skip_serializing_if = "Option::is_none"
+    )]
+    pub deny_service_external_ips: Option<bool>,
+    /// The Pod Security level of namespaces that state none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub pod_security: Option<PodSecurityLevel>,
+    /// At least 4 MiB, or 0 to follow the memory of the smallest voter.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub store_quota_bytes: Option<u64>,
+}
+
+/// The options of a backup.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase", deny_unknown_fields)]
+pub struct SnapshotRequest {
+    /// Whether to leave out the imported images and the files of local volumes.
+    #[serde(deserialize_with = "flag")]
+    pub state_only: bool,
+    /// Encrypts the backup, in place of the data directory's key.
+    #[serde(deserialize_with = "text")]
+    pub passphrase: Option<String>,
+}
+
+/// One fault, or an array of them.
+#[derive(Debug)]
+pub enum NewFaults {}
+
+impl RawJson for NewFaults {
+    const TYPE_NAME: &'static str = "coracle_server::Fault";
+}
+
+/// The injected faults, each with its counts.
+#[derive(Debug)]
+pub enum FaultList {}
+
+impl RawJson for FaultList {
+    const TYPE_NAME: &'static str = "coracle_server::FaultList";
+}
+
+#[cfg(test)]
+mod tests {
+    use coracle_api::cluster::settings::ClusterSettings;
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_change_can_name_every_setting() {
+        let all = json!(ClusterSettings::default());
+        let change = SettingsChange::deserialize(&all).unwrap();
+        assert_eq!(json!(change), all);
+    }
+}

@@ -1,0 +1,77 @@
+//! The dashboard's sign-in, and the connections between workloads that it shows.
+
+use serde::{Deserialize, Serialize};
+
+/// The options of a dashboard link.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct LinkRequest {
+    /// How long the session lasts: 1 to 86,400 seconds, and eight hours by default.
+    pub seconds: Option<u64>,
+}
+
+/// A one-time link to the dashboard.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Links {
+    /// The link at each address of the member, starting with the address of this request.
+    pub links: Vec<String>,
+    /// For how many seconds the link works.
+    pub link_seconds: u64,
+    /// The user that the link signs in.
+    pub user: String,
+    /// When the session expires, in RFC 3339.
+    pub expires: String,
+}
+
+/// A request to sign in to the dashboard.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct SessionRequest {
+    /// The code in the fragment of a link.
+    pub code: String,
+}
+
+/// A dashboard session.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct NewSession {
+    /// A bearer token that only the dashboard's own origin may use.
+    pub token: String,
+    /// The user whose permissions the session has.
+    pub user: String,
+    /// When the session expires, in RFC 3339.
+    pub expires: String,
+}
+
+/// The connections to the Services that the caller may list, summed over all members.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct ConnectionList {
+    /// One item for each pair of a Service and a client.
+    pub items: Vec<ConnectionCount>,
+    /// Whether every member has reported its counts.
+    pub complete: bool,
+}
+
+/// The connections from one workload to one Service.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct ConnectionCount {
+    /// The Service's namespace.
+    pub namespace: String,
+    /// The Service's name.
+    pub service: String,
+    /// The client; `None` stands for all clients that are not pods.
+    pub from: Option<Workload>,
+    /// The number of connection attempts, including refused ones.
+    pub connections: u64,
+}
+
+/// The topmost controller of a pod, or a pod without a controller.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Workload {
+    /// The plural and the group, as in `deployments.apps`.
+    pub resource: String,
+    /// The workload's namespace.
+    pub namespace: String,
+    /// The workload's name.
+    pub name: String,
+}

@@ -1,0 +1,523 @@
+//! Serves the rows of [`coracle_routes::table`].
+//!
+//! Every request takes the same steps, as its row's [`Rules`] say:
+//!
+//! 1. The server authorizes it. If that needs the authorizer, the request holds a slot meanwhile.
+//! 2. The server reads the body without a slot, or a client that sends none would keep the slot.
+//! 3. The handler runs, and holds a slot, a stream or both.
+
+use std::sync::Arc;
+
+use axum::body::Body;
+use bytes::Bytes;
+use coracle_api::{Reason, Request, Status, UserInfo};
+use coracle_apiserver::rbac::{check_key_values, check_path, check_request};
+use coracle_credentials::keyring::Credential;
+use coracle_manifest::route as manifests;
+use coracle_manifest::run::Verb;
+#[cfg(feature = "wasm")]
+use coracle_node_driver::component::route as calls;
+use coracle_node_driver::key_values::route as key_values;
+#[allow(clippy::wildcard_imports, reason = "the dispatcher names every row")]
+use coracle_routes::table::*;
+use coracle_routes::types::{Empty, OpenPorts};
+use coracle_routes::{Consistency, Found, Operation, Payload, Permission, Rules, Slot};
+use http::Response;
+use http::request::Parts;
+
+use super::fair::{Flow, Turn};
+use super::request_body::RequestBody;
+use super::{
+    HttpServer, Outside, accept, admin, body, caller, check_head, dashboard, explain, faults,
+    method, passed_headers, query, wait_for_turn,
+};
+use crate::admit;
+
+/// An authenticated request on its way to a handler.
+pub(super) struct Incoming<'a> {
+    server: &'a Arc<HttpServer>,
+    parts: &'a Parts,
+    flow: Option<&'a Flow>,
+    /// The decoded path and query, the user, and the headers of an impersonation.
+    request: Request,
+}
+
+/// The row of a request, if this build serves it.
+pub(super) fn find(parts: &Parts, path: &str) -> Option<Found> {
+    coracle_routes::find(&parts.method, path, parts.uri.query())
+        .filter(|found| cfg!(feature = "wasm") || found.rules().permission != Permission::Call)
+}
+
+impl<'a> Incoming<'a> {
+    pub(super) fn new(
+        server: &'a Arc<HttpServer>,
+        parts: &'a Parts,
+        flow: Option<&'a Flow>,
+        path: String,
+        user: UserInfo,
+    ) -> Result<Self, Status> {
+        let mut request = Request::new(method(&parts.method)?, path, user);
+        request.headers = passed_headers(&parts.headers);
+        request.query = query(parts.uri.query().unwrap_or_default());
+        Ok(Self {
+            server,
+            parts,
+            flow,
+            request,
+        })
+    }
+
+    /// Serves a path of the table.
+    pub(super) async fn serve(
+        mut self,
+        found: Found,
+        mut body: RequestBody,
+    ) -> Result<Response<Body>, Status> {
+        self.check_query()?;
+        let rules = found.rules();
+        let mut turn = None;
+        if rules.permission.needs_authorizer() {
+            turn = wait_for_turn(self.flow).await?;
+        }
+        let Found::Route(route) = found else {
+            // The verb of a key-value request follows from its method, so there is none to check.
+            if !matches!(rules.permission, Permission::KeyValues { .. }) {
+                self.authorize(rules).await?;
+            }
+            return Err(Status::method_not_allowed());
+        };
+        self.authorize(rules).await?;
+
+        let mut stream = None;
+        if rules.slot == Slot::Stream {
+            turn = None;
+            stream = self.flow.map(Flow::stream).transpose()?;
+        }
+        let mut bytes = Bytes::new();
+        if let Some(limit) = rules.body_bytes_max {
+            turn = None;
+            bytes = body.read(self.server, limit).await?;
+        }
+        if rules.slot != Slot::Stream && turn.is_none() {
+            turn = wait_for_turn(self.flow).await?;
+        }
+        if rules.slot == Slot::RequestThenStream {
+            stream = self.flow.map(Flow::stream).transpose()?;
+        }
+
+        let response = Box::pin(self.dispatch(route.id, bytes, &mut body, &mut turn)).await;
+        drop(stream);
+        response
+    }
+
+    /// Serves `/metrics`, which is outside the table because its path is Kubernetes'.
+    pub(super) async fn serve_metrics(self) -> Result<Response<Body>, Status> {
+        let _turn = wait_for_turn(self.flow).await?;
+        self.authorize_path(Consistency::Local).await?;
+        if self.parts.method != http::Method::GET {
+            return Err(Status::method_not_allowed());
+        }
+        Ok(body::plain(admin::metrics(self.server, self.parts).await))
+    }
+
+    /// The answer for a path of Coracle's that the table lacks. As in Kubernetes, only a user with
+    /// a role for the path learns that it does not exist.
+    pub(super) async fn refuse_unknown(self) -> Result<Response<Body>, Status> {
+        self.check_query()?;
+        let _turn = wait_for_turn(self.flow).await?;
+        self.authorize_path(Consistency::CaughtUp).await?;
+        Err(Status::unknown_path())
+    }
+
+    /// The parser of queries drops a pair that it cannot decode, and that pair may be `dryRun`.
+    fn check_query(&self) -> Result<(), Status> {
+        let pairs = self.parts.uri.query().unwrap_or_default().split('&');
+        if self.request.query.len() == pairs.filter(|pair| !pair.is_empty()).count() {
+            return Ok(());
+        }
+        Err(Status::bad_request(
+            "the query is not percent-encoded UTF-8",
+        ))
+    }
+
+    /// Checks a route's permission. After [`Permission::Path`] or [`Permission::Masters`], the
+    /// request's user is the impersonated one.
+    async fn authorize(&mut self, rules: Rules) -> Result<(), Status> {
+        let server = self.server;
+        let options = &server.api.options;
+        let request = &self.request;
+        match rules.permission {
+            Permission::Public => Ok(()),
+            Permission::DashboardLink => dashboard::refuse_impersonation(request),
+            Permission::DashboardUser => {
+                dashboard::refuse_impersonation(request)?;
+                dashboard::refuse_anonymous(&request.user)
+            }
+            Permission::PerObject if request.user.name != UserInfo::anonymous().name => Ok(()),
+            Permission::PerObject if rules.body_bytes_max.is_some() => {
+                check_head(server, request).await
+            }
+            // These routes must answer without a leader, so they do not wait for a newer view.
+            Permission::PerObject => check_request(options, &server.replica.view(), request),
+            Permission::Path => {
+                self.request.user = self.authorize_path(rules.consistency).await?;
+                Ok(())
+            }
+            Permission::Masters { because } => {
+                self.request.user = self.authorize_path(rules.consistency).await?;
+                admin::check_is_master(&self.request.user, because)
+            }
+            Permission::KeyValues { verb } => {
+                // Only the path counts. Otherwise a query could name a ServiceAccount for a request
+                // that lists the buckets of all.
+                let bucket = ListKeys.parameters(&request.path, &[]);
+                let owner = (bucket.namespace.as_str(), bucket.service_account.as_str());
+                // The handler also relies on this barrier to see every acknowledged write.
+                server.replica.read().await?;
+                check_key_values(options, &server.replica.view(), request, verb, owner)
+            }
+            #[cfg(feature = "wasm")]
+            Permission::Call => {
+                server.replica.read().await?;
+                let target = self.parameters(CallComponent);
+                calls::authorize(server.reach(), options, request, &target)
+            }
+            #[cfg(not(feature = "wasm"))]
+            Permission::Call => Err(Status::unknown_path()),
+        }
+    }
+
+    /// Authorizes the path as a non-resource URL. Returns the user after any impersonation.
+    async fn authorize_path(&self, consistency: Consistency) -> Result<UserInfo, Status> {
+        let replica = &self.server.replica;
+        let check = || check_path(&self.server.api.options, &replica.view(), &self.request);
+        let credential = self.credential();
+        // Only the state says whether a certificate is revoked.
+        let needs_state =
+            consistency != Consistency::Local || credential.is_some_and(Credential::is_certificate);
+        if !replica.is_current() && (needs_state || check().is_err()) {
+            replica.read().await?;
+        }
+        let user = check()?;
+        if consistency == Consistency::Linearizable {
+            replica.read().await?;
+            if let Some(credential) = credential {
+                self.server.api.keyring.trust().check(credential)?;
+            }
+        }
+        Ok(user)
+    }
+
+    /// Runs a route's handler. `bytes` is the body if the row has a limit for it; otherwise `body`
+    /// is still unread.
+    async fn dispatch(
+        &self,
+        route: RouteId,
+        bytes: Bytes,
+        body: &mut RequestBody,
+        turn: &mut Option<Turn>,
+    ) -> Result<Response<Body>, Status> {
+        let server = self.server;
+        let parts = self.parts;
+        let user = &self.request.user;
+        let store = &server.api.key_values;
+        let injector = || faults::injector(server.faults.as_deref());
+        Ok(match route {
+            RouteId::Apply => Box::pin(self.manifest(Verb::Apply, bytes, body, turn)).await?,
+            RouteId::Delete => Box::pin(self.manifest(Verb::Delete, bytes, body, turn)).await?,
+
+            RouteId::GetStatus => {
+                let status = explain::status(server, &self.request, self.parameters(GetStatus));
+                reply(GetStatus, &Box::pin(status).await)
+            }
+            RouteId::Explain => {
+                let why = explain::why(server, &self.request, self.parameters(Explain));
+                reply(Explain, &Box::pin(why).await?)
+            }
+            RouteId::ListPorts => {
+                let tcp = server.open_ports.tcp().into_iter().collect();
+                reply(ListPorts, &OpenPorts { tcp })
+            }
+
+            RouteId::ListBuckets => {
+                let namespace = self.parameters(ListBuckets).namespace;
+                reply(ListBuckets, &key_values::list_buckets(store, &namespace))
+            }
+            RouteId::ListKeys => {
+                self.refuse_parameters_except("this path", &[])?;
+                let bucket = self.parameters(ListKeys);
+                reply(ListKeys, &key_values::list_keys(store, &bucket).await?)
+            }
+            RouteId::ClearBucket => {
+                self.refuse_parameters_except("this path", &[])?;
+                let bucket = self.parameters(ClearBucket);
+                reply(ClearBucket, &key_values::clear(store, &bucket).await?)
+            }
+            RouteId::GetValue => {
+                self.refuse_parameters_except("this path", &["key"])?;
+                body::plain(key_values::get(store, self.parameters(GetValue)).await?)
+            }
+            RouteId::SetValue => {
+                self.refuse_parameters_except("this path", &["key"])?;
+                key_values::set(store, self.parameters(SetValue), bytes).await?;
+                reply(SetValue, &Empty {})
+            }
+            RouteId::DeleteValue => {
+                self.refuse_parameters_except("this path", &["key"])?;
+                key_values::delete(store, self.parameters(DeleteValue)).await?;
+                reply(DeleteValue, &Empty {})
+            }
+            #[cfg(feature = "wasm")]
+            RouteId::CallComponent => {
+                let message = "a browser must send a call as application/wave";
+                self.check_browser(|media| media == b"application/wave", message)?;
+                self.refuse_parameters_except("a call", &["container"])?;
+                let target = self.parameters(CallComponent);
+                body::plain(Box::pin(calls::respond(server.reach(), &target, &bytes)).await?)
+            }
+            #[cfg(not(feature = "wasm"))]
+            RouteId::CallComponent => return Err(Status::unknown_path()),
+
+            RouteId::InspectImage => {
+                let image = self.parameters(InspectImage);
+                reply(InspectImage, &admin::inspect_image(server, image).await?)
+            }
+            RouteId::ListImages => reply(ListImages, &admin::list_images(server).await?),
+            RouteId::ImportImage => {
+                let image = self.parameters(ImportImage);
+                let imported = admin::import_image(server, image, body.take()).await?;
+                reply(ImportImage, &imported)
+            }
+            RouteId::RemoveImage => {
+                admin::remove_image(server, self.parameters(RemoveImage)).await?;
+                reply(RemoveImage, &Empty {})
+            }
+            RouteId::OfferImage
+            | RouteId::ReadImage
+            | RouteId::ReadVolume
+            | RouteId::UploadVolume => Response::new(Box::pin(self.transfer(route, bytes)).await?),
+
+            RouteId::ListMembers => reply(ListMembers, &admin::members(server).await),
+            RouteId::MeetMember => {
+                let address = self.parameters(MeetMember).address;
+                reply(MeetMember, &admin::meet(server, &address).await?)
+            }
+            RouteId::TransferLeader => {
+                admin::transfer_lead(server, self.parameters(TransferLeader)).await?;
+                reply(TransferLeader, &Empty {})
+            }
+            RouteId::PromoteMember => {
+                admin::promote_member(server, self.parameters(PromoteMember)).await?;
+                reply(PromoteMember, &Empty {})
+            }
+            RouteId::RemoveMember => {
+                let member = self.parameters(RemoveMember);
+                let removal = admin::remove_member(server, member, self.credential()).await?;
+                reply(RemoveMember, &removal)
+            }
+            RouteId::StopMember => {
+                admin::stop_member(server, self.parameters(StopMember), user).await?
+            }
+            RouteId::StartMember => {
+                admin::start_member(server, self.parameters(StartMember))?;
+                reply(StartMember, &Empty {})
+            }
+            RouteId::Shutdown => {
+                tracing::info!(user = user.name, "asked to stop");
+                admin::stop_soon(server);
+                reply(Shutdown, &Empty {})
+            }
+
+            RouteId::GetCa => {
+                let certificate = server.api.keyring.identity().authority.certificate.clone();
+                reply(GetCa, &certificate.into())
+            }
+            RouteId::Join => reply(Join, &admin::join(server, &bytes).await?),
+            RouteId::ListTokens => reply(ListTokens, &admit::list(&server.api)),
+            RouteId::CreateToken => {
+                let request = decode(CreateToken, bytes)?;
+                let token = server.join_token(self.credential(), &request).await?;
+                reply(CreateToken, &token)
+            }
+            RouteId::RevokeToken => {
+                admit::revoke(&server.api, &self.parameters(RevokeToken).id).await?;
+                reply(RevokeToken, &Empty {})
+            }
+
+            RouteId::SignUser => {
+                let request = decode(SignUser, bytes)?;
+                reply(SignUser, &admin::sign_user(server, user, &request)?)
+            }
+            RouteId::RevokeUser => {
+                admin::revoke_user(server, user, self.parameters(RevokeUser)).await?;
+                reply(RevokeUser, &Empty {})
+            }
+            RouteId::ReplaceKeys => reply(ReplaceKeys, &admin::replace_keys(server, user).await?),
+
+            RouteId::GetSettings => reply(GetSettings, &server.replica.view().settings()),
+            RouteId::ChangeSettings => {
+                // The change is merged into the stored settings as JSON.
+                let settings = coracle_replica::settings::change(&server.replica, &bytes).await?;
+                reply(ChangeSettings, &settings)
+            }
+            RouteId::SaveSnapshot => {
+                admin::snapshot(server, user, decode(SaveSnapshot, bytes)?).await?
+            }
+
+            RouteId::ListFaults => reply(ListFaults, &faults::list(injector()?)),
+            RouteId::InjectFaults => {
+                faults::inject(injector()?, &server.replica.view(), &bytes)?;
+                reply(InjectFaults, &faults::list(injector()?))
+            }
+            RouteId::RemoveFaults => {
+                injector()?.heal();
+                reply(RemoveFaults, &faults::list(injector()?))
+            }
+
+            RouteId::CreateLink => {
+                let request = decode(CreateLink, bytes)?;
+                reply(CreateLink, &dashboard::link(server, parts, user, request)?)
+            }
+            RouteId::SignOut => {
+                dashboard::sign_out(parts)?;
+                reply(SignOut, &Empty {})
+            }
+            RouteId::SignIn => {
+                let request = decode(SignIn, bytes)?;
+                reply(SignIn, &dashboard::sign_in(server, parts, &request)?)
+            }
+            RouteId::ListConnections => {
+                reply(ListConnections, &dashboard::calls(server, user).await)
+            }
+        })
+    }
+
+    /// Serves images and the files of volumes to other members, and receives the files of a
+    /// restore.
+    async fn transfer(&self, route: RouteId, piece: Bytes) -> Result<Body, Status> {
+        let copies = self.server.api.copies();
+        let volumes = self.server.api.volumes();
+        let body = match route {
+            RouteId::OfferImage => {
+                let image = self.parameters(OfferImage);
+                copies.offer(&image.name).await.map(|()| Body::empty())
+            }
+            RouteId::ReadImage => {
+                let image = self.parameters(ReadImage);
+                let checksum = image.checksum.unwrap_or_default();
+                let contents = copies.contents(&image.node, &image.name, &checksum).await;
+                contents.map(Body::from_stream)
+            }
+            RouteId::ReadVolume => {
+                let volume = self.parameters(ReadVolume);
+                let files = volumes.files(&volume.node, &volume.name).await;
+                files.map(Body::from_stream)
+            }
+            RouteId::UploadVolume => {
+                let place = self.parameters(UploadVolume);
+                let offset = place
+                    .offset
+                    .ok_or_else(|| Status::bad_request("the query must have the piece's offset"))?;
+                let uploaded = volumes.upload(&place.node, &place.upload, offset, piece);
+                uploaded.await.map(|()| Body::empty())
+            }
+            _ => unreachable!("{route:?} is not a transfer"),
+        };
+        body.map_err(Status::bad_request)
+    }
+
+    /// Applies or deletes a whole manifest. Each object becomes a request of the client's own.
+    async fn manifest(
+        &self,
+        verb: Verb,
+        text: Bytes,
+        body: &mut RequestBody,
+        turn: &mut Option<Turn>,
+    ) -> Result<Response<Body>, Status> {
+        let parts = self.parts;
+        self.check_browser(
+            |media| {
+                media.starts_with(b"application/yaml") || media.starts_with(b"application/json")
+            },
+            "a browser must send a manifest as application/yaml or application/json",
+        )?;
+        let options = manifests::options(self.request.query.clone())?;
+        let manifest = manifests::read(&text);
+        let length = text.len();
+        drop(text);
+        // The requests for the objects take slots of their own.
+        *turn = None;
+        let report = match manifest {
+            Ok(manifest) => {
+                body.count(length + manifests::size(&manifest))?;
+                let mut caller = caller(self.server, self.request.user.clone());
+                if let Some(Outside { from, .. }) = parts.extensions.get() {
+                    caller.extensions.insert(Outside {
+                        movement: Arc::default(),
+                        from: *from,
+                    });
+                }
+                if let Some(credential) = self.credential() {
+                    caller.extensions.insert(credential.clone());
+                }
+                for (name, value) in &parts.headers {
+                    if name == "user-agent" || name.as_str().starts_with("impersonate-") {
+                        caller.headers.append(name, value.clone());
+                    }
+                }
+                manifests::run(&caller, verb, &options, &manifest).await
+            }
+            Err(report) => report,
+        };
+        let response = manifests::respond(&report, accept(&parts.headers).as_deref());
+        Ok(body::respond(response, parts))
+    }
+
+    fn parameters<O: Operation>(&self, operation: O) -> O::Parameters {
+        operation.parameters(&self.request.path, &self.request.query)
+    }
+
+    fn credential(&self) -> Option<&'a Credential> {
+        self.parts.extensions.get()
+    }
+
+    /// Refuses other query parameters. If the server ignored one such as `dryRun` or `key`, it
+    /// would do more than the client meant. `subject` begins the message.
+    fn refuse_parameters_except(&self, subject: &str, known: &[&str]) -> Result<(), Status> {
+        let mut names = self.request.query.iter().map(|(name, _)| name.as_str());
+        match names.find(|name| !known.contains(name)) {
+            Some(name) => Err(Status::bad_request(format!(
+                "{subject} has no parameter {name:?}"
+            ))),
+            None => Ok(()),
+        }
+    }
+
+    /// Refuses a browser's request unless its media type is one that needs a CORS preflight. Any
+    /// web page can make a browser post a form or plain text, with the user's certificate or to
+    /// `kubectl proxy`.
+    fn check_browser(&self, is_allowed: fn(&[u8]) -> bool, message: &str) -> Result<(), Status> {
+        let headers = &self.parts.headers;
+        let media = headers.get(http::header::CONTENT_TYPE);
+        if !headers.contains_key(http::header::ORIGIN)
+            || media.is_some_and(|media| is_allowed(media.as_bytes()))
+        {
+            return Ok(());
+        }
+        let reason = Some(Reason::UnsupportedMediaType);
+        Err(Status::failure(415, reason, message))
+    }
+}
+
+fn decode<O: Operation>(_: O, body: Bytes) -> Result<<O::Request as Payload>::Value, Status> {
+    Ok(O::Request::decode(body)?)
+}
+
+/// The successful response of an operation.
+pub(super) fn reply<O: Operation>(_: O, value: &<O::Response as Payload>::Value) -> Response<Body> {
+    let mut response = coracle_api::Response::json(200, O::Response::encode(value));
+    if let Some(content) = O::Response::content().filter(|content| content.type_name.is_none()) {
+        response.headers = vec![("content-type", content.media_type.into())];
+    }
+    body::plain(response)
+}
