@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 use coracle::Cluster;
+use coracle_api::cluster::fake_node;
 use serde_json::{Value, json};
 
 use super::fleet::{Fleet, NAME, PATIENCE, load, resident, until_quiet};
@@ -104,8 +105,7 @@ async fn death(report: &mut Report, cluster: &Cluster, fleet: &Fleet) -> anyhow:
         .context("a Ready pod has a node")?;
     progress(&format!("node {node} falls silent"));
     let began = Instant::now();
-    let silence =
-        json!({"metadata": {"annotations": {(coracle_runtime::FAKE_NODE_ANNOTATION): null}}});
+    let silence = json!({"metadata": {"annotations": {fake_node::ANNOTATION: null}}});
     patch(cluster, format!("/api/v1/nodes/{node}"), &silence).await?;
     // The store has an index of this field. The Deployment reports the loss of the pods during the
     // toleration.

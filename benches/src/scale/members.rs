@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use coracle_api::cluster::fake_node;
 use serde_json::json;
 
 use super::fleet::Fleet;
@@ -18,7 +19,7 @@ pub(super) async fn measure(report: &mut Report, Size { nodes, pods }: Size) -> 
     let mut fleet = Fleet::new(members[leader].api());
     let mut connection = fleet.api.connect().await?;
     for number in 0..nodes {
-        let metadata = json!({"name": format!("fake-{number}"), "annotations": {(coracle_runtime::FAKE_NODE_ANNOTATION): "fake"}});
+        let metadata = json!({"name": format!("fake-{number}"), "annotations": {fake_node::ANNOTATION: "fake"}});
         let node = json!({"apiVersion": "v1", "kind": "Node", "metadata": metadata});
         connection.bytes("POST", "/api/v1/nodes", &node).await?;
     }

@@ -1,7 +1,9 @@
-//! Rules about objects that configure the cluster: APIServices, images, quotas and settings.
+//! Rules about objects that configure the cluster: APIServices, fake nodes, images, quotas and
+//! settings.
 
 pub mod aggregation;
 pub(crate) mod endpoint;
+pub mod fake_node;
 pub mod images;
 pub mod quota;
 pub mod settings;

@@ -9,6 +9,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_api::cluster::fake_node;
 use coracle_api::resources::{NODES, PODS, SERVICES};
 use coracle_api::{Object, ObjectKey, Revision, Uid};
 use coracle_outbound::{RESTRICTED, Scheme, is_restricted};
@@ -447,10 +448,7 @@ fn no_runtime(view: &View, node: &str) -> OpenError {
 /// Whether a node is a fake one, which runs no programs.
 pub fn is_fake(view: &View, node: &str) -> bool {
     view.object(&ObjectKey::new(NODES, "", node))
-        .is_some_and(|object| {
-            object.value(None)["metadata"]["annotations"][coracle_runtime::FAKE_NODE_ANNOTATION]
-                == "fake"
-        })
+        .is_some_and(|node| fake_node::is_fake(node))
 }
 
 /// Whether a pod is being deleted.

@@ -8,10 +8,11 @@ use std::net::SocketAddr;
 use std::sync::{Arc, RwLock};
 use std::time::Duration;
 
+use coracle_api::cluster::fake_node::is_fake;
 use coracle_api::events::{EventRecord, EventType};
 use coracle_api::resources::{INGRESS_CLASSES, INGRESSES, NODES, SECRETS, SERVICES};
 use coracle_api::typed::Node;
-use coracle_api::{Fields, Method, ObjectKey, Request, Revision, UserInfo};
+use coracle_api::{Method, ObjectKey, Request, Revision, UserInfo};
 use coracle_store::View;
 use futures_util::future::BoxFuture;
 use rustls::crypto::CryptoProvider;
@@ -305,14 +306,9 @@ impl Ingresses {
 /// The addresses of the nodes that are Ready, those outside where any has one. A worker serves no
 /// Ingress.
 fn addresses(view: &View) -> Vec<Value> {
-    const MARKS: Fields =
-        Fields::Only(&[("metadata", Fields::Only(&[("annotations", Fields::All)]))]);
     let nodes: Vec<Value> = view
         .list(&NODES, None)
-        .filter(|node| {
-            node.fields(MARKS)["metadata"]["annotations"][coracle_runtime::FAKE_NODE_ANNOTATION]
-                .is_null()
-        })
+        .filter(|node| !is_fake(node))
         .filter(|node| {
             !node
                 .metadata()

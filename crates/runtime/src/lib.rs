@@ -39,11 +39,6 @@ pub use spec::{
 };
 pub use storage::{ClaimsUse, Footprint, GUEST_ROOT_BYTES_MAX, StorageLimits, StorageUse};
 
-/// A Node with this annotation and the value `fake` has no machine behind it. It is kept Ready, and
-/// its pods are data (the convention of kwok,
-/// <https://kwok.sigs.k8s.io/docs/user/kwok-manage-nodes-and-pods/>).
-pub const FAKE_NODE_ANNOTATION: &str = "kwok.x-k8s.io/node";
-
 /// The annotation in which a Node lists its host's functions: their canonical image names,
 /// separated by commas.
 pub const FUNCTIONS_ANNOTATION: &str = "coracle.dev/functions";

@@ -9,6 +9,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use coracle_api::cluster::fake_node::is_fake;
 use coracle_api::resources::{ENDPOINT_SLICES, NODES, SERVICES};
 use coracle_api::typed::{EndpointSlice, Node, SERVICE_NAME_LABEL, Service};
 use coracle_api::{Fields, Object, ObjectKey};
@@ -22,8 +23,6 @@ use crate::{Action, Context, Controller, Failure, Outcome, Watch};
 const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 /// A node with this label is a worker's.
 const WORKER: &str = "node-role.kubernetes.io/worker";
-/// A node with this annotation has no machine, and opens nothing.
-const FAKE: &str = "kwok.x-k8s.io/node";
 
 /// The fields that say whether the nodes balance a Service.
 const CLASS: Fields = Fields::Only(&[(
@@ -31,22 +30,16 @@ const CLASS: Fields = Fields::Only(&[(
     Fields::Only(&[("type", Fields::All), ("loadBalancerClass", Fields::All)]),
 )]);
 /// The fields that say whether and where a node takes traffic.
-const REACH: Fields = Fields::Only(&[
-    (
-        "metadata",
-        Fields::Only(&[("annotations", Fields::Only(&[(FAKE, Fields::All)]))]),
-    ),
-    (
-        "status",
-        Fields::Only(&[
-            ("addresses", Fields::All),
-            (
-                "conditions",
-                Fields::Only(&[("type", Fields::All), ("status", Fields::All)]),
-            ),
-        ]),
-    ),
-]);
+const REACH: Fields = Fields::Only(&[(
+    "status",
+    Fields::Only(&[
+        ("addresses", Fields::All),
+        (
+            "conditions",
+            Fields::Only(&[("type", Fields::All), ("status", Fields::All)]),
+        ),
+    ]),
+)]);
 
 /// The controller.
 #[derive(Debug)]
@@ -61,7 +54,7 @@ impl Controller for ServiceLoadBalancerController {
         vec![
             Watch::of(SERVICES, with_neighbours),
             Watch::of(NODES, |view, node| {
-                if is_fake(&node.fields(REACH)) {
+                if is_fake(node) {
                     Vec::new()
                 } else {
                     balanced(view)
@@ -225,9 +218,11 @@ fn addresses(view: &View, key: &ObjectKey, service: Service<'_>) -> BTreeSet<Str
 /// The IP addresses of those nodes that are Ready: the external ones if any node has one, and
 /// otherwise the internal ones.
 fn addresses_of(nodes: &[&Object]) -> BTreeSet<String> {
-    let nodes = nodes.iter().map(|node| node.fields(REACH));
     let nodes: Vec<Value> = nodes
-        .filter(|node| Node(node).is_ready() && !is_fake(node))
+        .iter()
+        .filter(|node| !is_fake(node))
+        .map(|node| node.fields(REACH))
+        .filter(|node| Node(node).is_ready())
         .collect();
     let of_type = |wanted: &str| -> BTreeSet<String> {
         let reported = nodes.iter().flat_map(|node| Node(node).addresses(wanted));
@@ -243,10 +238,6 @@ fn addresses_of(nodes: &[&Object]) -> BTreeSet<String> {
     } else {
         outside
     }
-}
-
-fn is_fake(node: &Value) -> bool {
-    Node(node).metadata().annotations().get(FAKE).is_some()
 }
 
 fn nodes_with_endpoints(view: &View, key: &ObjectKey) -> BTreeSet<String> {

@@ -3,10 +3,11 @@
 
 use std::time::SystemTime;
 
+use coracle_api::cluster::fake_node::{self, FakeState};
 use coracle_api::resources::{NODES, PODS};
 use coracle_api::{Method, ObjectKey, Request, Status, UserInfo};
 use coracle_base::Timestamp;
-use coracle_runtime::{ContainerId, FAKE_NODE_ANNOTATION};
+use coracle_runtime::ContainerId;
 use serde_json::{Value, json};
 
 use super::{Cluster, ClusterResult};
@@ -104,17 +105,17 @@ impl Cluster {
     /// When there is no such node, or it is a member's own. That one fails with
     /// [`super::ClusterMember::kill`].
     pub async fn fail_node(&self, name: &str) -> ClusterResult<()> {
-        self.mark_node(name, "failed").await
+        self.mark_node(name, FakeState::Failed).await
     }
 
     /// Lets a failed fake node report again. It has the errors of [`Self::fail_node`].
     pub async fn recover_node(&self, name: &str) -> ClusterResult<()> {
-        self.mark_node(name, "fake").await
+        self.mark_node(name, FakeState::Running).await
     }
 
-    async fn mark_node(&self, name: &str, mark: &str) -> ClusterResult<()> {
+    async fn mark_node(&self, name: &str, state: FakeState) -> ClusterResult<()> {
         let node = self.object(&ObjectKey::new(NODES, "", name))?;
-        if node["metadata"]["annotations"][FAKE_NODE_ANNOTATION].is_null() {
+        if FakeState::of_json(&node).is_none() {
             return Err(Error::new(
                 ErrorKind::Invalid,
                 format!("node {name} is not fake; kill its member instead"),
@@ -125,7 +126,8 @@ impl Cluster {
             format!("/api/v1/nodes/{name}"),
             UserInfo::default(),
         );
-        let patch = patch.json(json!({"metadata": {"annotations": {FAKE_NODE_ANNOTATION: mark}}}));
+        let annotations = json!({fake_node::ANNOTATION: state.annotation_value()});
+        let patch = patch.json(json!({"metadata": {"annotations": annotations}}));
         self.write(patch.content_type("application/merge-patch+json"))
             .await
     }

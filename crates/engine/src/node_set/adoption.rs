@@ -4,8 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
+use coracle_api::cluster::fake_node::FakeState;
 use coracle_api::resources::{NODES, PODS};
-use coracle_api::{Fields, Object, ObjectKey, Quantity, Revision, WatchEvent};
+use coracle_api::{Object, ObjectKey, Quantity, Revision, WatchEvent};
 use coracle_base::Instant;
 use coracle_node::fake::Script;
 use coracle_node::{Capacity, Input, NodeAgent, NodeConfig};
@@ -251,10 +252,7 @@ fn pod_of(event: &WatchEvent) -> Option<&ObjectKey> {
 }
 
 fn is_marked_fake(node: &Object) -> bool {
-    const ANNOTATIONS: Fields =
-        Fields::Only(&[("metadata", Fields::Only(&[("annotations", Fields::All)]))]);
-    node.fields(ANNOTATIONS)["metadata"]["annotations"][coracle_runtime::FAKE_NODE_ANNOTATION]
-        == "fake"
+    FakeState::of(node) == Some(FakeState::Running)
 }
 
 /// The configuration of a Node that is marked as fake; `None` for any other.

@@ -2,6 +2,7 @@
 
 use std::net::Ipv4Addr;
 
+use coracle_api::cluster::fake_node::FakeState;
 use coracle_api::json::{entries, items, object_mut, present_mut, push, restore, set, text};
 use coracle_api::typed::{Condition, Node};
 use coracle_api::workload::taint::NOT_READY;
@@ -212,7 +213,7 @@ impl Strategy for NodeStrategy {
         };
         let owner = ObjectKey::new(resources::NODES, "", text(&object["metadata"], "name"));
         let is_apart = given.is_empty()
-            && object["metadata"]["annotations"]["kwok.x-k8s.io/node"] == "fake"
+            && FakeState::of_json(object).is_some()
             && context
                 .view
                 .list(&resources::NODES, None)

@@ -3,6 +3,7 @@
 
 use std::net::Ipv4Addr;
 
+use coracle_api::cluster::fake_node::{self, FakeState};
 use coracle_engine::FAKE_CAPACITY;
 use coracle_node::NodeConfig;
 use coracle_replica::Error;
@@ -49,9 +50,10 @@ pub(super) async fn make(options: &ClusterConfig, api: &ApiServer) -> Result<(),
 async fn make_one(options: &ClusterConfig, api: &ApiServer, index: usize) -> Result<(), Error> {
     let mut config = NodeConfig::new(format!("fake-{index}"));
     config.capacity = options.capacity.unwrap_or(FAKE_CAPACITY);
-    config
-        .annotations
-        .insert(coracle_runtime::FAKE_NODE_ANNOTATION.into(), "fake".into());
+    config.annotations.insert(
+        fake_node::ANNOTATION.into(),
+        FakeState::Running.annotation_value().into(),
+    );
     register(api, &mut config, wide_range(prefix(options), index as u32)).await
 }
 

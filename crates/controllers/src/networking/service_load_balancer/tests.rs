@@ -36,6 +36,18 @@ fn the_nodes_that_are_ready_are_the_load_balancer() {
 }
 
 #[test]
+fn a_failed_fake_node_takes_no_traffic_and_a_real_node_does_whatever_its_annotation_says() {
+    let mut world = World::new(
+        r#"
+        node/failed Ready=True status.addresses=[{"type":"InternalIP","address":"192.0.2.1"}] metadata.annotations={"kwok.x-k8s.io/node":"failed"}
+        node/real   Ready=True status.addresses=[{"type":"InternalIP","address":"192.0.2.2"}] metadata.annotations={"kwok.x-k8s.io/node":"false"}
+        service/web spec.type=LoadBalancer
+        "#,
+    );
+    assert_eq!(ingress(&mut world, "service/web"), ["192.0.2.2"]);
+}
+
+#[test]
 fn addresses_outside_are_told_rather_than_those_inside() {
     let outside = r#"status.addresses=[{"type":"InternalIP","address":"192.0.2.9"},{"type":"ExternalIP","address":"198.51.100.1"}]"#;
     let mut world = World::new(&format!(
