@@ -28,6 +28,7 @@ pub mod selector;
 mod status;
 pub mod storage;
 pub mod typed;
+pub mod well_known;
 pub mod workload;
 
 pub use cluster::endpoint::Endpoint;

@@ -13,6 +13,7 @@ use crate::resources::{PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, STORAGE_CLA
 use crate::typed::{
     PersistentVolume, PersistentVolumeClaim, StorageClass, TopologySelectorLabelRequirement, Volume,
 };
+use crate::well_known::{BETA_STORAGE_CLASS_ANNOTATION, DEFAULT_STORAGE_CLASS_ANNOTATION};
 use crate::{Fields, LabelSelector, Object, ObjectKey, Quantity};
 
 /// The provisioner and CSI driver name of volumes that are folders of a node.
@@ -106,8 +107,7 @@ pub fn claim_attribute(claim: &ObjectKey) -> String {
 /// The class that a claim or a volume names. An empty name asks for no class; `None` leaves the
 /// choice to the cluster.
 pub fn class_name(object: &Value) -> Option<&str> {
-    let annotated =
-        object["metadata"]["annotations"]["volume.beta.kubernetes.io/storage-class"].as_str();
+    let annotated = object["metadata"]["annotations"][BETA_STORAGE_CLASS_ANNOTATION].as_str();
     annotated.or_else(|| object["spec"]["storageClassName"].as_str())
 }
 
@@ -119,7 +119,7 @@ pub fn class_of(object: &Value) -> ObjectKey {
 /// Whether a class is marked as a default.
 pub fn is_default(class: &Value) -> bool {
     let marks = [
-        "storageclass.kubernetes.io/is-default-class",
+        DEFAULT_STORAGE_CLASS_ANNOTATION,
         "storageclass.beta.kubernetes.io/is-default-class",
     ];
     marks

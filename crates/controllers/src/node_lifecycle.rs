@@ -14,6 +14,8 @@ use std::time::Duration;
 use coracle_api::cluster::settings::SETTINGS;
 use coracle_api::resources::{NODES, PODS};
 use coracle_api::typed::{Condition, FromJson, Node, READY};
+use coracle_api::well_known::{ARCH_LABEL, BETA_ARCH_LABEL, BETA_OS_LABEL, OS_LABEL};
+use coracle_api::workload::taint::MEMORY_PRESSURE;
 use coracle_api::workload::taint::{NOT_READY, Taint, UNREACHABLE, UNSCHEDULABLE};
 use coracle_api::{Fields, Object, ObjectKey, Revision, Uid};
 use coracle_base::{Instant, Now};
@@ -43,7 +45,7 @@ const PODS_MAX: usize = 40;
 
 /// Conditions that keep pods away, the status in which they do, and the taint that says so.
 const PRESSURES: [(&str, &str); 4] = [
-    ("MemoryPressure", "node.kubernetes.io/memory-pressure"),
+    ("MemoryPressure", MEMORY_PRESSURE),
     ("DiskPressure", "node.kubernetes.io/disk-pressure"),
     ("PIDPressure", "node.kubernetes.io/pid-pressure"),
     (
@@ -54,10 +56,7 @@ const PRESSURES: [(&str, &str); 4] = [
 
 /// Labels with their names from before Kubernetes 1.14, which every node still has: old manifests
 /// choose nodes by them.
-const OLD_LABELS: [(&str, &str); 2] = [
-    ("kubernetes.io/os", "beta.kubernetes.io/os"),
-    ("kubernetes.io/arch", "beta.kubernetes.io/arch"),
-];
+const OLD_LABELS: [(&str, &str); 2] = [(OS_LABEL, BETA_OS_LABEL), (ARCH_LABEL, BETA_ARCH_LABEL)];
 
 /// The fields to read of a node.
 const FIELDS: Fields = Fields::Only(&[

@@ -10,6 +10,10 @@ use coracle_api::resources::{
     PRIORITY_CLASSES, PRIORITY_LEVEL_CONFIGURATIONS, ROLES, RUNTIME_CLASSES, SERVICE_CIDRS,
     SERVICES, STORAGE_CLASSES,
 };
+use coracle_api::typed::SERVICE_NAME_LABEL;
+use coracle_api::well_known::{
+    DEFAULT_INGRESS_CLASS_ANNOTATION, DEFAULT_STORAGE_CLASS_ANNOTATION, SKIP_MIRROR_LABEL,
+};
 use coracle_api::{GroupResource, ObjectKey, storage};
 use coracle_apiserver::ServerOptions;
 use coracle_apiserver::extension::aggregator::FRONT_PROXY;
@@ -75,7 +79,7 @@ fn wanted(options: &ServerOptions) -> Vec<(ObjectKey, Value)> {
     }
     let class = json!({
         "kind": "IngressClass", "apiVersion": "networking.k8s.io/v1",
-        "metadata": {"name": "coracle", "annotations": {"ingressclass.kubernetes.io/is-default-class": "true"}},
+        "metadata": {"name": "coracle", "annotations": {DEFAULT_INGRESS_CLASS_ANNOTATION: "true"}},
         "spec": {"controller": coracle_api::ingress::CONTROLLER},
     });
     add(INGRESS_CLASSES, "", class);
@@ -108,7 +112,7 @@ fn wanted(options: &ServerOptions) -> Vec<(ObjectKey, Value)> {
 fn local_class(view: &View) -> Option<(ObjectKey, Value)> {
     let class = json!({
         "kind": "StorageClass", "apiVersion": "storage.k8s.io/v1",
-        "metadata": {"name": "local", "annotations": {"storageclass.kubernetes.io/is-default-class": "true"}},
+        "metadata": {"name": "local", "annotations": {DEFAULT_STORAGE_CLASS_ANNOTATION: "true"}},
         "provisioner": storage::LOCAL_DRIVER, "volumeBindingMode": "WaitForFirstConsumer", "allowVolumeExpansion": true,
     });
     storage::default_class(view.list(&STORAGE_CLASSES, None))
@@ -229,7 +233,7 @@ fn endpoints(
         "default",
         json!({
             "kind": "Endpoints", "apiVersion": "v1",
-            "metadata": {"name": "kubernetes", "labels": {"endpointslice.kubernetes.io/skip-mirror": "true"}},
+            "metadata": {"name": "kubernetes", "labels": {SKIP_MIRROR_LABEL: "true"}},
             "subsets": [{"addresses": [{"ip": address}], "ports": [{"name": "https", "port": 443, "protocol": "TCP"}]}],
         }),
     );
@@ -238,7 +242,7 @@ fn endpoints(
         "default",
         json!({
             "kind": "EndpointSlice", "apiVersion": "discovery.k8s.io/v1",
-            "metadata": {"name": "kubernetes", "labels": {"kubernetes.io/service-name": "kubernetes"}},
+            "metadata": {"name": "kubernetes", "labels": {SERVICE_NAME_LABEL: "kubernetes"}},
             "addressType": "IPv4",
             "endpoints": [{"addresses": [address], "conditions": {"ready": true}}],
             "ports": [{"name": "https", "port": 443, "protocol": "TCP"}],

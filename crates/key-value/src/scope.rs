@@ -1,6 +1,7 @@
 //! Which pods of a ServiceAccount share their keys.
 
 use coracle_api::annotations::outgoing::KEY_VALUE_SCOPE;
+use coracle_api::well_known::POD_TEMPLATE_HASH_LABEL;
 use coracle_api::{Object, OwnerReference};
 use coracle_store::View;
 
@@ -41,7 +42,7 @@ fn workload<'a>(view: &'a View, pod: &Object, owner: &'a OwnerReference) -> (&'a
     let hash = pod
         .metadata()
         .labels
-        .get("pod-template-hash")
+        .get(POD_TEMPLATE_HASH_LABEL)
         .filter(|_| owner.kind == "ReplicaSet");
     let above = || view.by_uid(&owner.uid)?.metadata().controller();
     let of_name =

@@ -21,6 +21,7 @@ use crate::strategy::{Strategy, StrategyContext};
 use crate::table;
 use crate::validation::field::{Causes, FieldPath, invalid_cause};
 use crate::validation::meta::Finalizers;
+use crate::validation::meta::is_standard_or_qualified_finalizer;
 
 /// The attribute with the version in which an object is stored. No field selector can name it.
 pub const STORED_VERSION: &str = "$version";
@@ -222,9 +223,7 @@ fn warn(object: &Value, old: Option<&Value>, _: &str) -> Vec<String> {
     finalizers
         .filter(|name| !known.contains(name))
         .filter_map(Value::as_str)
-        .filter(|name| {
-            !name.contains('/') && !matches!(*name, "kubernetes" | "orphan" | "foregroundDeletion")
-        })
+        .filter(|name| !is_standard_or_qualified_finalizer(name))
         .map(|name| {
             let path = if name.contains('.') {
                 " including a path (/)"

@@ -8,6 +8,7 @@ use coracle_api::json::{
 };
 use coracle_api::resources::{ENDPOINT_SLICES, SERVICES};
 use coracle_api::schema::Shape;
+use coracle_api::typed::SERVICE_NAME_LABEL;
 use coracle_api::typed::{Job, Pod, Workload};
 use coracle_api::{GroupResource, ObjectKey, Registry, Resource};
 use coracle_store::View;
@@ -369,7 +370,7 @@ fn has_endpoint(view: &View, key: &ObjectKey, service: &Value) -> bool {
         slice
             .metadata()
             .labels
-            .get("kubernetes.io/service-name")
+            .get(SERVICE_NAME_LABEL)
             .is_some_and(|name| **name == *key.name)
     });
     service["spec"]["type"] == "ExternalName"

@@ -9,6 +9,7 @@ use coracle_api::json::{
 };
 use coracle_api::name::dns_label;
 use coracle_api::typed::AnyObject;
+use coracle_api::well_known::ENDPOINTS_MANAGED_BY_LABEL;
 use coracle_api::{Reason, Registry, Status};
 use serde_json::{Value, json};
 
@@ -26,8 +27,6 @@ const PAGE_SIZE: usize = 50;
 /// The lookups and pages of one search. A parent could record thousands of kinds in thousands of
 /// namespaces.
 const LISTS_MAX: usize = 10_000;
-/// The label of the Endpoints that a controller keeps for a Service. They name no owner.
-const ENDPOINTS_MANAGED_BY: &str = "endpoints.kubernetes.io/managed-by";
 
 /// The members of a set that its manifest no longer has.
 #[derive(Default)]
@@ -231,7 +230,7 @@ impl Search<'_> {
         {
             Some("the ApplySet has objects of this CRD")
         } else if owners.any(|owner| owner.controller() == Some(true) && owner.uid() != parent.uid)
-            || metadata.labels().get(ENDPOINTS_MANAGED_BY).is_some()
+            || metadata.labels().get(ENDPOINTS_MANAGED_BY_LABEL).is_some()
         {
             // Controllers copy labels, as from a Service to its EndpointSlices.
             Some("a controller owns it")

@@ -9,6 +9,7 @@ use std::time::Duration;
 use axum::body::Body;
 use bytes::Bytes;
 use coracle_api::resources::{ENDPOINT_SLICES, SERVICES};
+use coracle_api::typed::SERVICE_NAME_LABEL;
 use coracle_api::{Endpoint, ObjectKey, Revision, Status, UserInfo};
 use coracle_outbound::{Alpn, Authorities, CertifiedKey, TlsClient, Trust};
 use coracle_runtime::ByteStream;
@@ -111,8 +112,8 @@ fn routes(view: &View, endpoint: &Endpoint) -> Vec<Revision> {
         return Vec::new();
     };
     let slices = view.list(&ENDPOINT_SLICES, Some(namespace));
-    let slices = slices
-        .filter(|slice| slice.metadata().labels.get("kubernetes.io/service-name") == Some(name));
+    let slices =
+        slices.filter(|slice| slice.metadata().labels.get(SERVICE_NAME_LABEL) == Some(name));
     slices
         .chain(view.object(&ObjectKey::new(SERVICES, namespace, name)))
         .map(|object| object.revision())

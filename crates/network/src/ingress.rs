@@ -12,6 +12,7 @@ use coracle_api::cluster::fake_node::is_fake;
 use coracle_api::events::{EventRecord, EventType};
 use coracle_api::resources::{INGRESS_CLASSES, INGRESSES, NODES, SECRETS, SERVICES};
 use coracle_api::typed::Node;
+use coracle_api::well_known::WORKER_ROLE;
 use coracle_api::{Method, ObjectKey, Request, Revision, UserInfo};
 use coracle_store::View;
 use futures_util::future::BoxFuture;
@@ -309,12 +310,7 @@ fn addresses(view: &View) -> Vec<Value> {
     let nodes: Vec<Value> = view
         .list(&NODES, None)
         .filter(|node| !is_fake(node))
-        .filter(|node| {
-            !node
-                .metadata()
-                .labels
-                .contains_key(coracle_runtime::WORKER_ROLE)
-        })
+        .filter(|node| !node.metadata().labels.contains_key(WORKER_ROLE))
         .map(|node| node.value(None))
         .collect();
     let is_ready = |node: &&Value| Node(node).is_ready();

@@ -10,7 +10,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use coracle_api::Uid;
 use coracle_api::selector::RequiredNodes;
 use coracle_api::typed::{HostPort, PodSpec, Sysctl};
+use coracle_api::well_known::OS_LABEL;
 use coracle_api::workload::pod;
+use coracle_api::workload::taint::MEMORY_PRESSURE;
 use coracle_api::workload::taint::{Taint, tolerations_of};
 
 use crate::spec::pod_spec::PodView;
@@ -158,7 +160,7 @@ pub(crate) fn check(
         });
     }
     let os = spec.os().name();
-    if !os.is_empty() && labels.get("kubernetes.io/os").is_some_and(|own| own != os) {
+    if !os.is_empty() && labels.get(OS_LABEL).is_some_and(|own| own != os) {
         let message = "Failed to admit pod as the OS field doesn't match node OS";
         return Err(Rejection {
             reason: "PodOSNotSupported",
@@ -174,7 +176,7 @@ pub(crate) fn check_pressure(pod: &PodView, pressure: &BTreeSet<&str>) -> Result
     if pressure.is_empty() || pod.is_critical() {
         return Ok(());
     }
-    let taint = Taint::no_schedule("node.kubernetes.io/memory-pressure");
+    let taint = Taint::no_schedule(MEMORY_PRESSURE);
     if pressure
         .iter()
         .all(|condition| *condition == Signal::Memory.condition())

@@ -12,6 +12,7 @@ use coracle_api::cluster::images::{CONTAINER_IMAGES, Pulled};
 use coracle_api::events::{EventRecord, EventType};
 use coracle_api::resources::NODES;
 use coracle_api::typed::{Condition, Node, READY};
+use coracle_api::well_known::{ARCH_LABEL, HOST_OS_LABEL, HOSTNAME_LABEL, OS_LABEL};
 use coracle_api::workload::pod::{FEATURE_RESIZE_INIT, FEATURE_RESIZE_POD, FEATURE_RESTART_ALL};
 use coracle_api::{
     Method, Object, ObjectKey, Quantity, Request, Response, Revision, Uid, UserInfo,
@@ -665,16 +666,13 @@ fn runtime_health(
 /// The labels that a node registers with.
 pub(crate) fn labels(config: &NodeConfig) -> BTreeMap<String, String> {
     let mut labels = config.labels.clone();
-    labels.insert("kubernetes.io/hostname".into(), config.name.clone());
-    labels.insert("kubernetes.io/arch".into(), config.architecture.clone());
+    labels.insert(HOSTNAME_LABEL.into(), config.name.clone());
+    labels.insert(ARCH_LABEL.into(), config.architecture.clone());
     // Charts select `linux` to avoid Windows containers. A guest sees the same WASI on every
     // system.
-    labels.insert("kubernetes.io/os".into(), "linux".into());
+    labels.insert(OS_LABEL.into(), "linux".into());
     if config.operating_system != "linux" {
-        labels.insert(
-            "coracle.dev/host-os".into(),
-            config.operating_system.clone(),
-        );
+        labels.insert(HOST_OS_LABEL.into(), config.operating_system.clone());
     }
     labels
 }

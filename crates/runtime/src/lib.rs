@@ -46,9 +46,6 @@ pub const FUNCTIONS_ANNOTATION: &str = "coracle.dev/functions";
 /// With a Service's name, the label of the Nodes whose host has that service.
 pub const HOST_SERVICE_LABEL: &str = "service.coracle.dev/";
 
-/// The label of a worker's Node. `kubectl get nodes` shows it as the role.
-pub const WORKER_ROLE: &str = "node-role.kubernetes.io/worker";
-
 /// Which instance of which container of which pod. A restarted container is another instance.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ContainerId {

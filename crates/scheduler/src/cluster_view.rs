@@ -6,9 +6,10 @@ use std::sync::Arc;
 use coracle_api::annotations::interfaces::{
     IMAGE_IMPORTS, ImageImports, {self},
 };
+use coracle_api::well_known::WORKER_ROLE;
 use coracle_api::workload::taint::Taint;
 use coracle_api::{Fields, Object, ObjectKey, Uid, typed};
-use coracle_runtime::{FUNCTIONS_ANNOTATION, WORKER_ROLE, canonical_image_name};
+use coracle_runtime::{FUNCTIONS_ANNOTATION, canonical_image_name};
 use coracle_store::NameKey;
 
 use crate::affinity::Surroundings;

@@ -10,8 +10,9 @@ use coracle_api::cluster::images::{
     CONTAINER_HANDLER, CONTAINER_IMAGES, ClusterImage, ContainerImages, ImageVersion, Pulled,
 };
 use coracle_api::resources::RUNTIME_CLASSES;
+use coracle_api::well_known::{ARCH_LABEL, WORKER_ROLE};
 use coracle_api::{Fields, Object, ObjectKey};
-use coracle_runtime::{WORKER_ROLE, canonical_image_name};
+use coracle_runtime::canonical_image_name;
 use coracle_store::View;
 use serde_json::Value;
 
@@ -70,7 +71,7 @@ impl NodeRuntimes {
             architecture: node
                 .metadata()
                 .labels
-                .get("kubernetes.io/arch")
+                .get(ARCH_LABEL)
                 .cloned()
                 .unwrap_or_default(),
             images: images

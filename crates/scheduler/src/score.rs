@@ -1,5 +1,6 @@
 //! Which of the nodes that can take a pod is the best: 0 to 100 from each plugin, times its weight.
 
+use coracle_api::well_known::{HOSTNAME_LABEL, ZONE_LABEL};
 use coracle_store::NameKey;
 
 use crate::affinity::Surroundings;
@@ -17,10 +18,7 @@ const SPREAD: i64 = 2;
 const POD_AFFINITY: i64 = 2;
 /// Where pods of one controller are spread by default: over nodes with a skew of 3, over zones with
 /// one of 5.
-const DEFAULT_TOPOLOGIES: [(&str, i64); 2] = [
-    ("kubernetes.io/hostname", 3),
-    ("topology.kubernetes.io/zone", 5),
-];
+const DEFAULT_TOPOLOGIES: [(&str, i64); 2] = [(HOSTNAME_LABEL, 3), (ZONE_LABEL, 5)];
 
 /// The score of each node, in their order.
 pub(crate) fn scores(pod: &PodInfo, around: &Surroundings, nodes: &[&Node]) -> Vec<i64> {

@@ -4,6 +4,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
+use coracle_api::well_known::WORKER_ROLE;
 use coracle_apiserver::store_quota;
 use coracle_base::Timestamp;
 use coracle_credentials::tls::ServerCertificate;
@@ -12,7 +13,6 @@ use coracle_peers::MemberReport;
 use coracle_raft::MemberId;
 use coracle_replica::member_file::CONTROL_PLANE_ROLE;
 use coracle_replica::settings;
-use coracle_runtime::WORKER_ROLE;
 use coracle_why::{Certificate, Machine, Member, Members, Role};
 
 use crate::api_server::ApiServer;

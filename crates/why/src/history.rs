@@ -13,6 +13,9 @@ use coracle_api::resources::{
 use coracle_api::typed::{
     AnyObject, ControllerRevision, Event, ManagedFieldsEntry, Node, Pod, PodSpec, READY, Workload,
 };
+use coracle_api::well_known::{
+    CONTROLLER_REVISION_LABEL, DEPLOYMENT_REVISION_ANNOTATION, POD_TEMPLATE_HASH_LABEL,
+};
 use coracle_base::{Timestamp, human_duration};
 use serde_json::Value;
 
@@ -241,10 +244,10 @@ fn revisions(sight: &Sight<'_>, pod: Pod<'_>) -> Option<(Value, Value, Value)> {
         (
             controller(sight, &owner)?,
             REPLICA_SETS,
-            "pod-template-hash",
+            POD_TEMPLATE_HASH_LABEL,
         )
     } else {
-        (owner, CONTROLLER_REVISIONS, "controller-revision-hash")
+        (owner, CONTROLLER_REVISIONS, CONTROLLER_REVISION_LABEL)
     };
     let hash = pod.metadata().labels().get(label)?;
     let mut all: Vec<Value> = sight
@@ -264,7 +267,7 @@ fn revision(object: &Value) -> i64 {
     let annotation = AnyObject(object)
         .metadata()
         .annotations()
-        .get("deployment.kubernetes.io/revision");
+        .get(DEPLOYMENT_REVISION_ANNOTATION);
     let revision = ControllerRevision(object);
     if revision.data().is_null() {
         annotation.and_then(|text| text.parse().ok()).unwrap_or(0)

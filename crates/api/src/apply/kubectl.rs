@@ -9,13 +9,14 @@ use serde_json::{Map, Value};
 use super::ApplyOptions;
 use super::field_set::FieldSet;
 use super::last_applied::{
-    ANNOTATION, KUBECTL, {self},
+    KUBECTL, {self},
 };
 use super::managed_fields::{Entry, Identity, Managed, Operation, reset_fields, without_unowned};
 use super::path::PathElement;
 use super::typed::{Parts, Spec, elements, field_set};
 use crate::json;
 use crate::schema::Schema;
+use crate::well_known::LAST_APPLIED_ANNOTATION;
 
 /// A configuration that is applied in kubectl's place.
 pub(super) struct Handover<'a> {
@@ -36,7 +37,7 @@ impl<'a> Handover<'a> {
             .pointer_mut("/metadata/annotations")
             .and_then(Value::as_object_mut)
         {
-            annotations.remove(ANNOTATION);
+            annotations.remove(LAST_APPLIED_ANNOTATION);
         }
         Self {
             schema,
@@ -67,7 +68,8 @@ impl<'a> Handover<'a> {
 
         // kubectl's configuration always has its own annotation, so it never removes all
         // annotations at once.
-        let annotation = FieldSet::of_fields(&[&["metadata", "annotations", ANNOTATION]]);
+        let annotation =
+            FieldSet::of_fields(&[&["metadata", "annotations", LAST_APPLIED_ANNOTATION]]);
         let kept = field_set(self.schema, self.spec, &self.config).union(annotation);
         let dropped = previous.fields.branches_outside(&kept);
 
@@ -112,7 +114,7 @@ impl<'a> Handover<'a> {
         }
         fields.subtract(&FieldSet::of_fields(&[
             &["metadata", "annotations"],
-            &["metadata", "annotations", ANNOTATION],
+            &["metadata", "annotations", LAST_APPLIED_ANNOTATION],
         ]));
         without_unowned(fields)
     }

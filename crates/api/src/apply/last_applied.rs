@@ -8,11 +8,10 @@ use super::field_set::FieldSet;
 use super::typed::{Spec, field_set};
 use crate::codec::canonical::write_canonical_json;
 use crate::schema::Schema;
+use crate::well_known::LAST_APPLIED_ANNOTATION;
 
 /// The manager that takes its own client-side past over.
 pub(super) const KUBECTL: &str = "kubectl";
-
-pub(super) const ANNOTATION: &str = "kubectl.kubernetes.io/last-applied-configuration";
 
 /// How large all annotations of an object may be together, in bytes.
 const ANNOTATIONS_SIZE_MAX: usize = 256 * 1024;
@@ -21,7 +20,7 @@ fn annotation(object: &Value) -> Option<&str> {
     object
         .get("metadata")?
         .get("annotations")?
-        .get(ANNOTATION)?
+        .get(LAST_APPLIED_ANNOTATION)?
         .as_str()
         .filter(|text| !text.is_empty())
 }
@@ -64,9 +63,9 @@ pub(super) fn refresh(object: &mut Value, config: &Value) {
     else {
         return;
     };
-    annotations.remove(ANNOTATION);
-    if size(annotations) + ANNOTATION.len() + text.len() <= ANNOTATIONS_SIZE_MAX {
-        annotations.insert(ANNOTATION.to_owned(), Value::String(text));
+    annotations.remove(LAST_APPLIED_ANNOTATION);
+    if size(annotations) + LAST_APPLIED_ANNOTATION.len() + text.len() <= ANNOTATIONS_SIZE_MAX {
+        annotations.insert(LAST_APPLIED_ANNOTATION.to_owned(), Value::String(text));
     }
 }
 
@@ -77,7 +76,7 @@ fn render(config: &Value) -> String {
         .pointer_mut("/metadata/annotations")
         .and_then(Value::as_object_mut)
     {
-        annotations.remove(ANNOTATION);
+        annotations.remove(LAST_APPLIED_ANNOTATION);
     }
     let mut out = b"{".to_vec();
     let mut entries: Vec<(&String, &Value)> = config.as_object().into_iter().flatten().collect();

@@ -13,6 +13,8 @@ use crate::{Fields, Object};
 pub const NOT_READY: &str = "node.kubernetes.io/not-ready";
 /// The key of the taint of a node whose condition `Ready` is unknown.
 pub const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
+/// The key of the taint of a node that is short of memory.
+pub const MEMORY_PRESSURE: &str = "node.kubernetes.io/memory-pressure";
 /// The key of the taint of a cordoned node.
 pub const UNSCHEDULABLE: &str = "node.kubernetes.io/unschedulable";
 

@@ -13,19 +13,20 @@ use std::collections::BTreeMap;
 use coracle_api::ObjectKey;
 use coracle_api::resources::{CONTROLLER_REVISIONS, DAEMON_SET, DAEMON_SETS, NODES, PODS};
 use coracle_api::typed::Workload;
+use coracle_api::well_known::CONTROLLER_REVISION_LABEL;
 use coracle_base::Rng;
 use serde_json::{Value, json};
 
 use self::placement::{Fit, Placement, node_of};
 use crate::object::{count, label};
 use crate::pod::PodEntry;
-use crate::workload::slotted::{Kind, REVISION_LABEL, Round, Slotted};
+use crate::workload::slotted::{Kind, Round, Slotted};
 use crate::workload::{Batches, REST_PER_POD, Revision, owners_of, share};
 use crate::{Action, Context, Controller, Outcome, Watch};
 
 const KIND: Kind = Kind {
     gvk: DAEMON_SET,
-    hash_label: REVISION_LABEL,
+    hash_label: CONTROLLER_REVISION_LABEL,
     label_of: hash,
     is_member: |_, _| true,
     slot_of: node_of,
@@ -93,7 +94,7 @@ impl Controller for DaemonSetController {
 }
 
 fn hash(revision: &Revision) -> &str {
-    label(&revision.object, REVISION_LABEL)
+    label(&revision.object, CONTROLLER_REVISION_LABEL)
 }
 
 /// A node that should run the daemon.
@@ -146,7 +147,7 @@ impl<'a> Plan<'a> {
         };
         for entry in pods.into_iter().filter(|entry| entry.is_active()) {
             let has_room = surges || slot.pod().is_none();
-            let place = if label(&entry.object, REVISION_LABEL) == newest {
+            let place = if label(&entry.object, CONTROLLER_REVISION_LABEL) == newest {
                 &mut slot.new
             } else {
                 &mut slot.old
@@ -266,7 +267,7 @@ fn decide(
     );
     let pods = plan.create.into_iter().map(|node| {
         let (key, mut pod) = set.new_pod(&format!("{}-", set.object.key().name), rng);
-        pod["metadata"]["labels"][REVISION_LABEL] = newest.into();
+        pod["metadata"]["labels"][CONTROLLER_REVISION_LABEL] = newest.into();
         if let Some(generation) = Workload(set.value)
             .metadata()
             .annotations()

@@ -15,6 +15,7 @@ use coracle_api::resources::{
     CONTROLLER_REVISIONS, PERSISTENT_VOLUME_CLAIMS, PODS, STATEFUL_SET, STATEFUL_SETS,
 };
 use coracle_api::typed::{Pod, Workload, WorkloadSpec};
+use coracle_api::well_known::CONTROLLER_REVISION_LABEL;
 use coracle_api::{Object, ObjectKey};
 use coracle_store::View;
 use serde_json::{Value, json};
@@ -22,7 +23,7 @@ use serde_json::{Value, json};
 use crate::manager::ACTIONS_MAX;
 use crate::object::{controller_key, count, label, patch, warning};
 use crate::pod::PodEntry;
-use crate::workload::slotted::{Kind, REVISION_LABEL, Round, Slotted};
+use crate::workload::slotted::{Kind, Round, Slotted};
 use crate::workload::{BATCH_MAX, Batches, Revision, owners_of};
 use crate::{Action, Context, Controller, Failure, Outcome, Verb, Watch};
 
@@ -317,7 +318,7 @@ impl<'a> Ordinals<'a> {
         let labels = &mut pod["metadata"]["labels"];
         labels[NAME_LABEL] = (*key.name).into();
         labels[INDEX_LABEL] = ordinal.to_string().into();
-        labels[REVISION_LABEL] = revision.name().into();
+        labels[CONTROLLER_REVISION_LABEL] = revision.name().into();
         pod["spec"]["hostname"] = (*key.name).into();
         pod["spec"]["subdomain"] = self.spec.service_name().into();
         pod["spec"]["volumes"] = self.volumes(Pod(&pod).spec().volumes(), ordinal);
@@ -365,5 +366,5 @@ impl<'a> Ordinals<'a> {
 }
 
 fn is_of(entry: &PodEntry, revision: &Revision) -> bool {
-    label(&entry.object, REVISION_LABEL) == revision.name()
+    label(&entry.object, CONTROLLER_REVISION_LABEL) == revision.name()
 }

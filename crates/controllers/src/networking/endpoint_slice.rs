@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use coracle_api::resources::{ENDPOINT_SLICES, NODES, PODS, SERVICE, SERVICES};
 use coracle_api::typed::{Endpoint, EndpointSlice, SERVICE_NAME_LABEL, Service};
+use coracle_api::well_known::{HEADLESS_LABEL, ZONE_LABEL};
 use coracle_api::{Object, ObjectKey};
 use coracle_base::Rng;
 use coracle_store::View;
@@ -17,7 +18,7 @@ use serde_json::{Value, json};
 use self::unchanged::UnchangedSlices;
 use crate::manager::ACTIONS_MAX;
 use crate::networking::service::{
-    HEADLESS, hostname, services_of_pod, target_reference, {self},
+    hostname, services_of_pod, target_reference, {self},
 };
 use crate::object::{delete, patch, read, value_of, warning};
 use crate::pod::PodEntry;
@@ -113,10 +114,7 @@ impl Controller for EndpointSliceController {
 }
 
 fn zone(node: &Object) -> Option<&str> {
-    node.metadata()
-        .labels
-        .get("topology.kubernetes.io/zone")
-        .map(String::as_str)
+    node.metadata().labels.get(ZONE_LABEL).map(String::as_str)
 }
 
 /// The Services whose endpoints carry this node's zone.
@@ -312,7 +310,7 @@ impl Plan<'_> {
     fn labels(&self) -> Value {
         let mut labels = service::slice_labels(self.service, MANAGER);
         if self.value.is_headless() {
-            labels[HEADLESS] = "".into();
+            labels[HEADLESS_LABEL] = "".into();
         }
         labels
     }

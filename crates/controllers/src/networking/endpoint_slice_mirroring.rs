@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use coracle_api::resources::{ENDPOINT_SLICES, ENDPOINTS, ENDPOINTS_KIND, SERVICES};
 use coracle_api::typed::{EndpointPort, EndpointSlice, Endpoints, Service};
+use coracle_api::well_known::SKIP_MIRROR_LABEL;
 use coracle_api::{Object, ObjectKey};
 use coracle_base::Rng;
 use coracle_store::View;
@@ -23,7 +24,6 @@ use crate::{Action, Context, Controller, Outcome, Watch};
 /// capacity.
 const ENDPOINTS_MAX: usize = 1000;
 const MANAGER: &str = "endpointslicemirroring-controller.k8s.io";
-const SKIP: &str = "endpointslice.kubernetes.io/skip-mirror";
 /// Locks of leader elections were kept in Endpoints once.
 const LEADER: &str = "control-plane.alpha.kubernetes.io/leader";
 
@@ -127,7 +127,10 @@ fn endpoints_of_slice(_: &View, slice: &Object) -> Vec<ObjectKey> {
 /// Whether Endpoints are a user's own, of a Service that selects no pods.
 fn is_mirrored(view: &View, endpoints: &Object, value: Endpoints<'_>) -> bool {
     let metadata = endpoints.metadata();
-    let skipped = metadata.labels.get(SKIP).is_some_and(|skip| skip == "true");
+    let skipped = metadata
+        .labels
+        .get(SKIP_MIRROR_LABEL)
+        .is_some_and(|skip| skip == "true");
     let lock = value.metadata().annotations().get(LEADER).is_some();
     let service = read(
         view,

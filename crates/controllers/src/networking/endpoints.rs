@@ -6,12 +6,13 @@ use std::time::Duration;
 
 use coracle_api::resources::{ENDPOINTS, ENDPOINTS_KIND, PODS, SERVICES};
 use coracle_api::typed::{Endpoints, Service};
+use coracle_api::well_known::{ENDPOINTS_MANAGED_BY_LABEL, HEADLESS_LABEL};
 use coracle_api::{Object, ObjectKey};
 use coracle_store::View;
 use serde_json::{Value, json};
 
 use crate::networking::service::{
-    HEADLESS, hostname, services_of_pod, target_reference, {self},
+    hostname, services_of_pod, target_reference, {self},
 };
 use crate::object::{delete, patch, read, warning};
 use crate::pod::PodEntry;
@@ -25,7 +26,6 @@ const REST_PER_POD: Duration = Duration::from_micros(5);
 /// object, so a large one gathers changes.
 const REST_PER_ADDRESS: Duration = Duration::from_millis(1);
 const ADDRESSES_FEW: usize = 100;
-const MANAGED_BY: &str = "endpoints.kubernetes.io/managed-by";
 const MANAGER: &str = "endpoint-controller";
 const OVER_CAPACITY: &str = "endpoints.kubernetes.io/over-capacity";
 const LAST_CHANGE: &str = "endpoints.kubernetes.io/last-change-trigger-time";
@@ -109,7 +109,7 @@ fn is_ours(endpoints: &Object) -> bool {
     endpoints
         .metadata()
         .labels
-        .get(MANAGED_BY)
+        .get(ENDPOINTS_MANAGED_BY_LABEL)
         .is_some_and(|manager| manager == MANAGER)
 }
 
@@ -123,9 +123,9 @@ fn service_of_endpoints(_: &View, endpoints: &Object) -> Vec<ObjectKey> {
 
 fn labels(service: &Object, value: Service<'_>) -> Value {
     let mut labels = json!(service.metadata().labels);
-    labels[MANAGED_BY] = MANAGER.into();
+    labels[ENDPOINTS_MANAGED_BY_LABEL] = MANAGER.into();
     if value.is_headless() {
-        labels[HEADLESS] = "".into();
+        labels[HEADLESS_LABEL] = "".into();
     }
     labels
 }

@@ -15,8 +15,6 @@ use crate::{Action, PodIndex};
 
 /// The label that tells which controller keeps an EndpointSlice.
 const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
-/// The label of the endpoints of a Service without an address.
-pub(crate) const HEADLESS: &str = "service.kubernetes.io/headless";
 
 /// The view's cache keeps a Service's parsed selector, because each change of a pod needs it.
 #[derive(Deserialize)]

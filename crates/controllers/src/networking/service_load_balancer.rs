@@ -12,6 +12,7 @@ use std::net::IpAddr;
 use coracle_api::cluster::fake_node::is_fake;
 use coracle_api::resources::{ENDPOINT_SLICES, NODES, SERVICES};
 use coracle_api::typed::{EndpointSlice, Node, SERVICE_NAME_LABEL, Service};
+use coracle_api::well_known::WORKER_ROLE;
 use coracle_api::{Fields, Object, ObjectKey};
 use coracle_store::View;
 use serde_json::{Value, json};
@@ -21,8 +22,6 @@ use crate::{Action, Context, Controller, Failure, Outcome, Watch};
 
 /// A node with this label is behind no load balancer.
 const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
-/// A node with this label is a worker's.
-const WORKER: &str = "node-role.kubernetes.io/worker";
 
 /// The fields that say whether the nodes balance a Service.
 const CLASS: Fields = Fields::Only(&[(
@@ -202,7 +201,7 @@ fn addresses(view: &View, key: &ObjectKey, service: Service<'_>) -> BTreeSet<Str
                 .is_none_or(|local| local.contains(&*node.key().name))
         })
         .filter(|node| !node.metadata().labels.contains_key(EXCLUDED) && !node.is_terminating())
-        .partition(|node| node.metadata().labels.contains_key(WORKER));
+        .partition(|node| node.metadata().labels.contains_key(WORKER_ROLE));
     let mut addresses = addresses_of(&others);
     if local.is_some() || addresses.is_empty() {
         // One at a time, so that no worker's external address hides the internal one of another.

@@ -5,13 +5,12 @@ use coracle_api::resources::{
     PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, VOLUME_ATTRIBUTES_CLASSES,
 };
 use coracle_api::typed::{ModifyVolumeStatus, PersistentVolumeClaim};
+use coracle_api::well_known::VAC_PROTECTION_FINALIZER;
 use coracle_api::{Object, ObjectKey};
 use coracle_store::View;
 
 use crate::object::{is_held_by, set_finalizer};
 use crate::{Context, Controller, Outcome, Watch};
-
-const FINALIZER: &str = "kubernetes.io/vac-protection";
 
 /// The protection controller of VolumeAttributesClasses.
 #[derive(Debug)]
@@ -36,11 +35,12 @@ impl Controller for VolumeAttributesClassProtection {
                 .any(|user| classes_of(view, user).contains(key))
         };
         let free = view.object(key).filter(|class| {
-            is_held_by(class, FINALIZER)
+            is_held_by(class, VAC_PROTECTION_FINALIZER)
                 && !is_used_by(PERSISTENT_VOLUMES)
                 && !is_used_by(PERSISTENT_VOLUME_CLAIMS)
         });
-        Vec::from_iter(free.map(|class| set_finalizer(class, FINALIZER, false))).into()
+        Vec::from_iter(free.map(|class| set_finalizer(class, VAC_PROTECTION_FINALIZER, false)))
+            .into()
     }
 }
 
@@ -77,7 +77,7 @@ mod tests {
             "pvc/data spec.volumeAttributesClassName=gold",
         );
         h.apply(&format!(
-            "vac/gold going=true metadata.finalizers=[{FINALIZER:?}]"
+            "vac/gold going=true metadata.finalizers=[{VAC_PROTECTION_FINALIZER:?}]"
         ));
         h.run_until_idle();
         assert_eq!(h.world.names(&VOLUME_ATTRIBUTES_CLASSES), ["gold"]);

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use coracle_api::typed::WorkloadStatus;
+use coracle_api::well_known::CONTROLLER_REVISION_LABEL;
 use coracle_api::{Gvk, Object, ObjectKey, Uid};
 use coracle_store::View;
 use serde_json::Value;
@@ -17,16 +18,13 @@ use crate::object::{label, patch_status, read, warning};
 use crate::pod::PodEntry;
 use crate::{Action, Context, Outcome};
 
-/// The label that names a pod's revision.
-pub(crate) const REVISION_LABEL: &str = "controller-revision-hash";
-
 /// The data of one kind.
 #[derive(Debug)]
 pub(crate) struct Kind {
     pub(crate) gvk: Gvk,
     /// The label of a ControllerRevision that holds its hash.
     pub(crate) hash_label: &'static str,
-    /// The value of [`REVISION_LABEL`] for the pods of a revision.
+    /// The value of [`CONTROLLER_REVISION_LABEL`] for the pods of a revision.
     pub(crate) label_of: fn(&Revision) -> &str,
     /// Whether a selected pod, the second argument, may belong to the set.
     pub(crate) is_member: fn(&Object, &Object) -> bool,
@@ -159,7 +157,7 @@ impl Slotted {
         let used = round
             .pods
             .iter()
-            .map(|entry| label(&entry.object, REVISION_LABEL));
+            .map(|entry| label(&entry.object, CONTROLLER_REVISION_LABEL));
         let pruned = round.history.prune(
             &value,
             &used

@@ -6,6 +6,7 @@
 
 use coracle_api::json::{condition, texts};
 use coracle_api::resources::{CERTIFICATE_SIGNING_REQUEST, CERTIFICATE_SIGNING_REQUESTS};
+use coracle_api::well_known::API_SERVER_CLIENT_SIGNER;
 use coracle_api::{Method, ObjectKey, Request, UserInfo};
 use coracle_apiserver::request_der;
 use coracle_controllers::Watch;
@@ -13,7 +14,6 @@ use serde_json::{Value, json};
 
 use super::{Context, MemberController, Requeue, Step};
 
-pub(super) const CLIENT: &str = "kubernetes.io/kube-apiserver-client";
 pub(super) const KUBELET_CLIENT: &str = "kubernetes.io/kube-apiserver-client-kubelet";
 pub(super) const KUBELET_SERVING: &str = "kubernetes.io/kubelet-serving";
 
@@ -80,7 +80,8 @@ impl MemberController for Signer {
             && !has("Denied")
             && !has("Failed")
             && value["status"]["certificate"].is_null();
-        if !waits || ![CLIENT, KUBELET_CLIENT, KUBELET_SERVING].contains(&signer) {
+        if !waits || ![API_SERVER_CLIENT_SIGNER, KUBELET_CLIENT, KUBELET_SERVING].contains(&signer)
+        {
             return Step::end(Requeue::OnChange);
         }
         let request = request_der(&value).unwrap_or_default();
@@ -148,7 +149,7 @@ pub(super) fn check(signer: &str, request: &Requested, usages: &[&str]) -> Resul
     };
     let allowed = [purpose, "digital signature", "key encipherment"];
     let foreign = usages.iter().find(|usage| !allowed.contains(usage));
-    if signer == CLIENT {
+    if signer == API_SERVER_CLIENT_SIGNER {
         return match foreign {
             Some(usage) => Err(format!("invalid usage for client certificate: {usage}")),
             None if usages.contains(&purpose) => Ok(()),

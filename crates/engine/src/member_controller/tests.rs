@@ -6,13 +6,14 @@ use coracle_api::resources::{
     SECRETS,
 };
 use coracle_api::storage::{FOLDER, attribute};
+use coracle_api::well_known::API_SERVER_CLIENT_SIGNER;
 use coracle_api::{Body, Status, canonical_json};
 use coracle_base::Instant;
 use coracle_store::{Entry, Store, StoreOptions, Transaction, Write};
 use serde_json::{Value, json};
 
 use super::manager::RUNNING_MAX;
-use super::signer::{CLIENT, KUBELET_CLIENT, KUBELET_SERVING, check};
+use super::signer::{KUBELET_CLIENT, KUBELET_SERVING, check};
 use super::*;
 
 /// A manager, its store and its clock.
@@ -266,7 +267,11 @@ fn a_member_signs_once_it_leads_and_tries_again_after_a_failure() {
     });
     let key = ObjectKey::new(CERTIFICATE_SIGNING_REQUESTS, "", "jane");
     let request = json!({"spec": {"usages": ["client auth"]}, "status": {"conditions": [{"type": "Approved"}]}});
-    driver.put(&key, request, &[("spec.signerName", CLIENT)]);
+    driver.put(
+        &key,
+        request,
+        &[("spec.signerName", API_SERVER_CLIENT_SIGNER)],
+    );
     driver.leads = false;
     assert!(driver.step(Input::Wake).is_empty());
     driver.leads = true;

@@ -5,6 +5,7 @@
 
 use coracle_api::cluster::settings::CLUSTERS;
 use coracle_api::resources::{SECRETS, SERVICE_ACCOUNTS};
+use coracle_api::well_known::{SERVICE_ACCOUNT_NAME_ANNOTATION, SERVICE_ACCOUNT_TOKEN_SECRET};
 use coracle_api::{Method, Object, ObjectKey, Request, UserInfo};
 use coracle_apiserver::auth::service_account::claims_for_secret;
 use coracle_controllers::Watch;
@@ -13,7 +14,6 @@ use serde_json::{Value, json};
 
 use super::{Context, MemberController, Requeue, Step};
 
-const NAME: &str = "kubernetes.io/service-account.name";
 const UID: &str = "kubernetes.io/service-account.uid";
 
 /// The controller. Its call has a namespace and a token's claims. The driver answers with a
@@ -67,7 +67,7 @@ impl MemberController for TokenSecrets {
         let account = view.object(&ObjectKey::new(
             SERVICE_ACCOUNTS,
             &key.namespace,
-            annotation(NAME),
+            annotation(SERVICE_ACCOUNT_NAME_ANNOTATION),
         ));
         let Some(account) =
             account.filter(|account| ["", &uid_of(account)].contains(&annotation(UID)))
@@ -112,8 +112,7 @@ impl MemberController for TokenSecrets {
 }
 
 fn key_if_token(secret: &Object) -> Option<ObjectKey> {
-    (secret.attribute("type") == "kubernetes.io/service-account-token")
-        .then(|| secret.key().clone())
+    (secret.attribute("type") == SERVICE_ACCOUNT_TOKEN_SECRET).then(|| secret.key().clone())
 }
 
 fn all(view: &View, namespace: Option<&str>) -> Vec<ObjectKey> {

@@ -18,9 +18,10 @@ use coracle_api::storage::{
     AWAITS_RESTORE, FOLDER, MOVE, MOVE_FAILED, MOVED_FROM, Move, attribute, {self},
 };
 use coracle_api::typed::PersistentVolume;
+use coracle_api::well_known::{ARCH_LABEL, HOST_OS_LABEL, HOSTNAME_LABEL, OS_LABEL, WORKER_ROLE};
 use coracle_api::{Method, Object, ObjectKey, Reason, Request, Status, Uid, UserInfo};
 use coracle_apiserver::{Ranges, ServerOptions};
-use coracle_runtime::{FUNCTIONS_ANNOTATION, HOST_SERVICE_LABEL, WORKER_ROLE};
+use coracle_runtime::{FUNCTIONS_ANNOTATION, HOST_SERVICE_LABEL};
 use coracle_store::{Transaction, View};
 use serde_json::{Value, json};
 
@@ -284,9 +285,9 @@ fn is_registration(ranges: &Ranges, node: &str, body: &Value) -> bool {
 /// are meant for other nodes.
 fn is_own_metadata(node: &str, metadata: &Value) -> bool {
     let is_own = |(key, value): (&String, &Value)| match key.as_str() {
-        "kubernetes.io/hostname" => value == node,
+        HOSTNAME_LABEL => value == node,
         WORKER_ROLE => value == "",
-        "kubernetes.io/arch" | "kubernetes.io/os" | "coracle.dev/host-os" => true,
+        ARCH_LABEL | OS_LABEL | HOST_OS_LABEL => true,
         _ => key.starts_with(LABEL_PREFIX) || key.starts_with(HOST_SERVICE_LABEL),
     };
     let annotations = [CONTAINER_IMAGES, FUNCTIONS_ANNOTATION, IMAGE_IMPORTS];

@@ -7,10 +7,10 @@ use coracle_api::resources::{
 use coracle_api::storage::{
     FOLDER, MOVE, MOVED_FROM, {self},
 };
+use coracle_api::well_known::WORKER_ROLE;
 use coracle_api::{GroupResource, UserInfo, canonical_json};
 use coracle_apiserver::ServerOptions;
 use coracle_base::Timestamp;
-use coracle_runtime::WORKER_ROLE;
 use coracle_store::{Entry, Store, StoreOptions, Transaction, Write};
 use serde_json::{Value, json};
 

@@ -8,6 +8,7 @@ use coracle_api::Status;
 use coracle_api::ingress::{CLASS_ANNOTATION, Claim, Hosts, host_is_taken, wildcard_of};
 use coracle_api::json::{items, object_mut, set, text};
 use coracle_api::resources::{INGRESS_CLASSES, INGRESSES};
+use coracle_api::well_known::DEFAULT_INGRESS_CLASS_ANNOTATION;
 use coracle_base::Now;
 use serde::Deserialize as _;
 use serde_json::{Value, json};
@@ -23,9 +24,6 @@ use crate::validation::name::{
 
 #[derive(Debug)]
 struct IngressStrategy;
-
-/// The annotation of the class that Ingresses without one get.
-const IS_DEFAULT: &str = "ingressclass.kubernetes.io/is-default-class";
 
 const COLUMNS: &[Column] = &[
     table::NAME,
@@ -177,8 +175,9 @@ fn check_hosts(context: &StrategyContext<'_>, object: &Value, old: &Value) -> Re
 /// The newest of the classes that are the default, as admission chooses it.
 fn default_class(context: &StrategyContext<'_>) -> Value {
     let classes = context.view.list(&INGRESS_CLASSES, None);
-    let defaults =
-        classes.filter(|class| class.value(None)["metadata"]["annotations"][IS_DEFAULT] == "true");
+    let defaults = classes.filter(|class| {
+        class.value(None)["metadata"]["annotations"][DEFAULT_INGRESS_CLASS_ANNOTATION] == "true"
+    });
     let newest = defaults.min_by_key(|class| {
         (
             std::cmp::Reverse(class.metadata().creation_timestamp),
@@ -433,7 +432,7 @@ mod tests {
 
     #[test]
     fn an_ingress_without_a_class_gets_the_default_one() {
-        let class = json!({"metadata": {"name": "coracle", "annotations": {IS_DEFAULT: "true"}}});
+        let class = json!({"metadata": {"name": "coracle", "annotations": {DEFAULT_INGRESS_CLASS_ANNOTATION: "true"}}});
         let mut world = World::new().with(&INGRESS_CLASSES, class);
         let mut object = ingress();
         object["spec"]["ingressClassName"] = Value::Null;

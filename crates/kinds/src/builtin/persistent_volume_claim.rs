@@ -5,6 +5,7 @@ use coracle_api::json::{include, restore, set, text};
 use coracle_api::resources::{PERSISTENT_VOLUME_CLAIMS, STORAGE_CLASSES};
 use coracle_api::storage::{CLAIM_PROTECTION, attribute};
 use coracle_api::typed::PersistentVolumeClaim;
+use coracle_api::well_known::BETA_STORAGE_CLASS_ANNOTATION;
 use coracle_api::{Attributes, Quantity, Status, storage};
 use coracle_base::Now;
 use serde_json::{Value, json};
@@ -182,8 +183,7 @@ fn check_change(claim: &Value, old: &Value, _root: &FieldPath, causes: &mut Caus
     } else if storage::class_name(old)
         .is_some_and(|class| storage::class_name(claim) != Some(class))
     {
-        let path =
-            FieldPath::new("metadata.annotations").key("volume.beta.kubernetes.io/storage-class");
+        let path = FieldPath::new("metadata.annotations").key(BETA_STORAGE_CLASS_ANNOTATION);
         causes.invalid(&path, storage::class_name(claim), "field is immutable");
     }
     if PersistentVolumeClaim(claim).requested() < PersistentVolumeClaim(old).requested()

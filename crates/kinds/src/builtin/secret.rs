@@ -4,6 +4,10 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use coracle_api::codec::decode::json_object_fault;
 use coracle_api::json::{default_zero, entries, object_mut, text};
+use coracle_api::well_known::{
+    DOCKER_CONFIG_JSON_SECRET, DOCKERCFG_SECRET, SERVICE_ACCOUNT_NAME_ANNOTATION,
+    SERVICE_ACCOUNT_TOKEN_SECRET,
+};
 use serde_json::Value;
 
 use super::config_map::{DATA_MAX, check_immutable, decoded_len};
@@ -25,9 +29,6 @@ const COLUMNS: &[Column] = &[
     )),
     table::AGE,
 ];
-
-/// The annotation that a token Secret must have.
-const SERVICE_ACCOUNT_NAME: &str = "kubernetes.io/service-account.name";
 
 pub(super) fn rules() -> Rules {
     Rules {
@@ -93,16 +94,20 @@ fn warn(object: &Value, _old: Option<&Value>, _subresource: &str) -> Vec<String>
 fn check_type(object: &Value, path: &FieldPath, causes: &mut Causes) {
     let has = |key: &str| object["data"].get(key).is_some();
     match text(object, "type") {
-        "kubernetes.io/service-account-token"
-            if text(&object["metadata"]["annotations"], SERVICE_ACCOUNT_NAME).is_empty() =>
+        SERVICE_ACCOUNT_TOKEN_SECRET
+            if text(
+                &object["metadata"]["annotations"],
+                SERVICE_ACCOUNT_NAME_ANNOTATION,
+            )
+            .is_empty() =>
         {
             let path = FieldPath::new("metadata")
                 .child("annotations")
-                .key(SERVICE_ACCOUNT_NAME);
+                .key(SERVICE_ACCOUNT_NAME_ANNOTATION);
             causes.required(&path, "");
         }
-        "kubernetes.io/dockercfg" => check_json(object, ".dockercfg", path, causes),
-        "kubernetes.io/dockerconfigjson" => check_json(object, ".dockerconfigjson", path, causes),
+        DOCKERCFG_SECRET => check_json(object, ".dockercfg", path, causes),
+        DOCKER_CONFIG_JSON_SECRET => check_json(object, ".dockerconfigjson", path, causes),
         "kubernetes.io/basic-auth" if !has("username") && !has("password") => {
             causes.required(&path.key("username"), "");
             causes.required(&path.key("password"), "");

@@ -10,6 +10,7 @@ use coracle_api::codec::pem::{
 };
 use coracle_api::json::{items, items_mut, restore, set, text};
 use coracle_api::resources::CERTIFICATE_SIGNING_REQUESTS;
+use coracle_api::well_known::API_SERVER_CLIENT_SIGNER;
 use coracle_base::{Now, human_duration};
 use serde_json::{Value, json};
 
@@ -153,7 +154,7 @@ impl Strategy for SigningRequestStrategy {
             )
         })?;
         let signer = text(&object["spec"], "signerName");
-        if is_master && signer == "kubernetes.io/kube-apiserver-client" {
+        if is_master && signer == API_SERVER_CLIENT_SIGNER {
             return Err(forbidden(
                 object,
                 &format!("use of {signer} signer with system:masters group is not allowed"),

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_api::Status;
 use coracle_api::json::{include, items, text};
+use coracle_api::well_known::VAC_PROTECTION_FINALIZER;
 use coracle_base::Now;
 use serde_json::Value;
 
@@ -183,7 +184,7 @@ impl Strategy for Protected {
         include(
             &mut object["metadata"],
             "finalizers",
-            "kubernetes.io/vac-protection",
+            VAC_PROTECTION_FINALIZER,
         );
         Ok(())
     }

@@ -5,6 +5,7 @@
 use std::collections::BTreeSet;
 
 use coracle_api::{Cause, GroupVersion};
+use coracle_api::{FOREGROUND, ORPHAN};
 use serde_json::Value;
 
 use super::field::{Causes, FieldPath};
@@ -209,15 +210,20 @@ fn check_finalizers(finalizers: &Value, rule: Finalizers, path: &FieldPath, caus
     {
         check_known_finalizer(name, &path.index(index), causes);
     }
-    if names.contains(&"orphan") && names.contains(&"foregroundDeletion") {
+    if names.contains(&ORPHAN) && names.contains(&FOREGROUND) {
         let why = "finalizer orphan and foregroundDeletion cannot be both set";
         causes.invalid(path, finalizers.clone(), why);
     }
 }
 
+/// Whether a finalizer is one of Kubernetes' own, or has a domain.
+pub(crate) fn is_standard_or_qualified_finalizer(name: &str) -> bool {
+    name.contains('/') || matches!(name, "kubernetes" | ORPHAN | FOREGROUND)
+}
+
 /// A finalizer without a domain must be one of Kubernetes' own.
 pub(crate) fn check_known_finalizer(name: &str, path: &FieldPath, causes: &mut Causes) {
-    if !name.contains('/') && !matches!(name, "kubernetes" | "orphan" | "foregroundDeletion") {
+    if !is_standard_or_qualified_finalizer(name) {
         causes.invalid(
             path,
             name,

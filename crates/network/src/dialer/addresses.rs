@@ -6,8 +6,8 @@ use std::net::IpAddr;
 use std::sync::{Mutex, PoisonError};
 
 use coracle_api::resources::{NODES, SERVICES};
+use coracle_api::well_known::WORKER_ROLE;
 use coracle_api::{Fields, GroupResource, Object, ObjectKey, Revision};
-use coracle_runtime::WORKER_ROLE;
 use coracle_store::View;
 
 use super::Service;

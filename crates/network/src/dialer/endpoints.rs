@@ -9,6 +9,7 @@ use coracle_api::resources::{ENDPOINT_SLICES, NODES, PODS, SERVICES};
 use coracle_api::typed::{
     SERVICE_NAME_LABEL, {self},
 };
+use coracle_api::well_known::ZONE_LABEL;
 use coracle_api::{Object, ObjectKey, Revision, Uid};
 use coracle_store::View;
 use serde::Deserialize;
@@ -684,9 +685,7 @@ fn prefer_near(view: &View, node: &str, usable: &mut Vec<Found>) {
         return usable.retain(for_node);
     }
     let zone = view.object(&ObjectKey::new(NODES, "", node));
-    let Some(zone) =
-        zone.and_then(|node| node.metadata().labels.get("topology.kubernetes.io/zone"))
-    else {
+    let Some(zone) = zone.and_then(|node| node.metadata().labels.get(ZONE_LABEL)) else {
         return;
     };
     let for_zone = |found: &Found| is_for(found, |hints| hints.for_zones.as_ref(), zone);

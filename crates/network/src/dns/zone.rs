@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use coracle_api::ObjectKey;
 use coracle_api::resources::{ENDPOINT_SLICES, NAMESPACES, SERVICES};
 use coracle_api::typed::SERVICE_NAME_LABEL;
+use coracle_api::well_known::HEADLESS_LABEL;
 use coracle_store::View;
 use hickory_proto::rr::rdata::{A, AAAA, CNAME, NS, PTR, SOA, SRV, TXT};
 use hickory_proto::rr::{Name, RData, Record, RecordType};
@@ -24,8 +25,6 @@ pub(crate) const TTL_SECONDS: u32 = 5;
 const ALIASES_MAX: usize = 8;
 /// The version of the specification.
 const VERSION: &str = "1.1.0";
-/// The label of slices whose service has no address of its own.
-const HEADLESS: &str = "service.kubernetes.io/headless";
 
 /// An answer.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -317,7 +316,7 @@ fn reverse(view: &View, owner: &Name, kind: RecordType, address: IpAddr, is_ours
             let labels = &slice.metadata().labels;
             let Some(service) = labels
                 .get(SERVICE_NAME_LABEL)
-                .filter(|_| labels.contains_key(HEADLESS))
+                .filter(|_| labels.contains_key(HEADLESS_LABEL))
             else {
                 continue;
             };

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD};
 use coracle_api::typed::LocalObjectReference;
+use coracle_api::well_known::{DOCKER_CONFIG_JSON_SECRET, DOCKERCFG_SECRET};
 use coracle_runtime::{Login, canonical_image_name, repository_of};
 use serde::Deserialize;
 
@@ -17,8 +18,8 @@ use crate::spec::pod_spec::PodView;
 
 /// The two types of Secrets with passwords of registries, and the key that each has them under.
 const PULL_SECRETS: [(&str, &str); 2] = [
-    ("kubernetes.io/dockerconfigjson", ".dockerconfigjson"),
-    ("kubernetes.io/dockercfg", ".dockercfg"),
+    (DOCKER_CONFIG_JSON_SECRET, ".dockerconfigjson"),
+    (DOCKERCFG_SECRET, ".dockercfg"),
 ];
 /// The names of Docker Hub.
 const DOCKER_HUB: [&str; 3] = [

@@ -10,6 +10,7 @@ use std::time::Duration;
 use coracle_api::cluster::aggregation::{LOCAL_MESSAGE, LOCAL_REASON};
 use coracle_api::json::{items, text};
 use coracle_api::resources::{API_SERVICES, ENDPOINT_SLICES, SERVICES};
+use coracle_api::typed::SERVICE_NAME_LABEL;
 use coracle_api::{Endpoint, Method, ObjectKey, Request, Response, UserInfo};
 use coracle_base::{Backoff, Instant, Now};
 use coracle_store::View;
@@ -214,8 +215,8 @@ fn unreachable(view: &View, endpoint: &Endpoint) -> Option<Finding> {
         ));
     };
     let slices = view.list(&ENDPOINT_SLICES, Some(namespace));
-    let slices = slices
-        .filter(|slice| slice.metadata().labels.get("kubernetes.io/service-name") == Some(name));
+    let slices =
+        slices.filter(|slice| slice.metadata().labels.get(SERVICE_NAME_LABEL) == Some(name));
     let slices: Vec<Arc<Value>> = slices.filter_map(|slice| view.decode(slice)).collect();
     if slices.is_empty() {
         return Some((

@@ -164,7 +164,7 @@ fn a_clients_copy_of_a_revision_stays_and_the_numbers_go_on_from_it() {
 fn a_set_creates_no_pod_that_its_selector_excludes() {
     let h = running(&format!(
         "spec.selector.matchExpressions={}",
-        json!([{"key": REVISION_LABEL, "operator": "DoesNotExist"}])
+        json!([{"key": CONTROLLER_REVISION_LABEL, "operator": "DoesNotExist"}])
     ));
     assert_eq!(
         (

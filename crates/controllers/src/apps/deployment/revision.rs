@@ -4,6 +4,9 @@
 use coracle_api::ObjectKey;
 use coracle_api::resources::{REPLICA_SET, REPLICA_SETS};
 use coracle_api::typed::Workload;
+use coracle_api::well_known::{
+    DEPLOYMENT_REVISION_ANNOTATION, LAST_APPLIED_ANNOTATION, POD_TEMPLATE_HASH_LABEL,
+};
 use serde_json::{Map, Value, json};
 
 use super::{ReplicaSet, Rollout};
@@ -15,24 +18,21 @@ use crate::{Action, Context};
 pub(super) const DESIRED: &str = "deployment.kubernetes.io/desired-replicas";
 /// How many it allowed at most then.
 pub(super) const MAX: &str = "deployment.kubernetes.io/max-replicas";
-const REVISION: &str = "deployment.kubernetes.io/revision";
 const REVISION_HISTORY: &str = "deployment.kubernetes.io/revision-history";
 /// Annotations of a deployment that are not its sets'.
 const NOT_COPIED: [&str; 7] = [
     coracle_api::annotations::scale_to_zero::STOPPED_REPLICAS,
     DESIRED,
     MAX,
-    REVISION,
+    DEPLOYMENT_REVISION_ANNOTATION,
     REVISION_HISTORY,
-    "kubectl.kubernetes.io/last-applied-configuration",
+    LAST_APPLIED_ANNOTATION,
     "deprecated.deployment.rollback.to",
 ];
 /// How many bytes of earlier revisions a set keeps.
 const HISTORY_BYTES_MAX: usize = 2000;
 /// How many old sets are kept where `revisionHistoryLimit` says nothing.
 const HISTORY_DEFAULT: i64 = 10;
-/// The label that tells the pods of one set from those of another.
-const HASH_LABEL: &str = "pod-template-hash";
 
 /// Whether a set was made from the deployment's template: equal but for the hash.
 pub(super) fn same_template(set: &Value, deployment: &Value) -> bool {
@@ -44,7 +44,7 @@ pub(super) fn same_template(set: &Value, deployment: &Value) -> bool {
 fn plain_template(workload: &Value) -> Value {
     let mut template = Workload(workload).spec().template().json().clone();
     if let Some(labels) = template["metadata"]["labels"].as_object_mut() {
-        labels.remove(HASH_LABEL);
+        labels.remove(POD_TEMPLATE_HASH_LABEL);
     }
     if let Some(metadata) = template["metadata"].as_object_mut() {
         metadata.retain(|_, value| {
@@ -56,7 +56,7 @@ fn plain_template(workload: &Value) -> Value {
 
 impl ReplicaSet {
     fn revision(&self) -> i64 {
-        self.annotation(REVISION)
+        self.annotation(DEPLOYMENT_REVISION_ANNOTATION)
             .and_then(|text| text.parse().ok())
             .unwrap_or(0)
     }
@@ -82,7 +82,10 @@ impl Rollout<'_> {
         let mut changed = self.annotations_to_copy();
         changed.retain(|name, value| set.annotation(name) != value.as_str());
         if set.revision() < revision {
-            changed.insert(REVISION.into(), revision.to_string().into());
+            changed.insert(
+                DEPLOYMENT_REVISION_ANNOTATION.into(),
+                revision.to_string().into(),
+            );
             if let Some(history) = history_with(set) {
                 changed.insert(REVISION_HISTORY.into(), history.into());
             }
@@ -107,8 +110,13 @@ impl Rollout<'_> {
     /// Gives the deployment the revision of its new set, once that set has it.
     fn number_deployment(&mut self, revision: i64, set: ObjectKey) {
         let text = revision.to_string();
-        if Workload(self.value).metadata().annotations().get(REVISION) != Some(text.as_str()) {
-            let body = json!({"metadata": {"annotations": {REVISION: text}}});
+        if Workload(self.value)
+            .metadata()
+            .annotations()
+            .get(DEPLOYMENT_REVISION_ANNOTATION)
+            != Some(text.as_str())
+        {
+            let body = json!({"metadata": {"annotations": {DEPLOYMENT_REVISION_ANNOTATION: text}}});
             let key = self.object.key().clone();
             // It goes out behind the status, and without a precondition: the status has one. As a
             // write of the status it does not raise the generation, which an annotation of the
@@ -148,10 +156,13 @@ impl Rollout<'_> {
         let replicas = self.size_of_new_set(0);
         let mut template = self.spec().template().json().clone();
         let mut selector = self.spec().selector().clone();
-        template["metadata"]["labels"][HASH_LABEL] = hash.as_str().into();
-        selector["matchLabels"][HASH_LABEL] = hash.as_str().into();
+        template["metadata"]["labels"][POD_TEMPLATE_HASH_LABEL] = hash.as_str().into();
+        selector["matchLabels"][POD_TEMPLATE_HASH_LABEL] = hash.as_str().into();
         let mut annotations = self.annotations_to_copy();
-        annotations.insert(REVISION.into(), revision.to_string().into());
+        annotations.insert(
+            DEPLOYMENT_REVISION_ANNOTATION.into(),
+            revision.to_string().into(),
+        );
         annotations.extend(
             self.size_annotations()
                 .as_object()
@@ -221,7 +232,7 @@ impl Rollout<'_> {
 
 /// The earlier revisions of a set that becomes the newest again.
 fn history_with(set: &ReplicaSet) -> Option<String> {
-    let last = set.annotation(REVISION)?;
+    let last = set.annotation(DEPLOYMENT_REVISION_ANNOTATION)?;
     let Some(before) = set
         .annotation(REVISION_HISTORY)
         .filter(|text| !text.is_empty())

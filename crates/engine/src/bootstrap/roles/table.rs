@@ -26,6 +26,7 @@ pub(super) enum Rule {
 }
 
 use Rule::{At, Named, On};
+use coracle_api::well_known::API_SERVER_CLIENT_SIGNER;
 
 const READ: &str = "get list watch";
 const WRITE: &str = "create delete deletecollection patch update";
@@ -142,7 +143,7 @@ pub(super) const ROLES: &[Role] = &[
             "approve",
             CERTIFICATES,
             "signers",
-            "kubernetes.io/kube-apiserver-client",
+            API_SERVER_CLIENT_SIGNER,
         )],
     ),
     role(

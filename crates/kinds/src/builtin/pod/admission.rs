@@ -8,6 +8,8 @@ use std::fmt::Display;
 use std::sync::Arc;
 
 use coracle_api::json::{entries, include, items, items_mut, object_mut, push, set, text};
+use coracle_api::well_known::ZONE_LABEL;
+use coracle_api::workload::taint::{NOT_READY, UNREACHABLE};
 use coracle_api::{GroupResource, ObjectKey, Status, resources};
 use coracle_base::Rng;
 use coracle_store::View;
@@ -27,10 +29,7 @@ const TOKEN_SECONDS: i64 = 3607;
 /// Pods that a node runs from a file of its own carry this annotation and are left as they are.
 const MIRROR: &str = "kubernetes.io/config.mirror";
 /// Labels that a pod gets from its node, so that its containers can read them.
-const TOPOLOGY: [&str; 2] = [
-    "topology.kubernetes.io/region",
-    "topology.kubernetes.io/zone",
-];
+const TOPOLOGY: [&str; 2] = ["topology.kubernetes.io/region", ZONE_LABEL];
 
 /// Admits a new pod, or says why not.
 pub(super) fn admit(context: &mut StrategyContext<'_>, pod: &mut Value) -> Result<(), Status> {
@@ -234,10 +233,7 @@ fn admit_priority(context: &StrategyContext<'_>, pod: &mut Value) -> Result<(), 
 pub(super) fn add_default_tolerations(context: &StrategyContext<'_>, pod: &mut Value) {
     let seconds = context.view.settings().pod_toleration_seconds;
     let spec = &mut pod["spec"];
-    for key in [
-        "node.kubernetes.io/not-ready",
-        "node.kubernetes.io/unreachable",
-    ] {
+    for key in [NOT_READY, UNREACHABLE] {
         let tolerates = |toleration: &Value| {
             let taint = text(toleration, "key");
             let effect = text(toleration, "effect");

@@ -5,14 +5,17 @@
 use coracle_api::Quantity;
 use coracle_api::json::{entries, items, text};
 use coracle_api::typed::Container;
+use coracle_api::well_known::{
+    ARCH_LABEL, BETA_ARCH_LABEL, BETA_OS_LABEL, OS_LABEL, SECCOMP_POD_ANNOTATION, ZONE_LABEL,
+};
 use serde_json::Value;
 
 use crate::validation::name::dns_label;
 
 /// Labels of nodes that have other names by now: since when, and which.
 const NODE_LABELS: &[(&str, &str, &str)] = &[
-    ("beta.kubernetes.io/arch", "v1.14", "kubernetes.io/arch"),
-    ("beta.kubernetes.io/os", "v1.14", "kubernetes.io/os"),
+    (BETA_ARCH_LABEL, "v1.14", ARCH_LABEL),
+    (BETA_OS_LABEL, "v1.14", OS_LABEL),
     (
         "failure-domain.beta.kubernetes.io/region",
         "v1.17",
@@ -21,7 +24,7 @@ const NODE_LABELS: &[(&str, &str, &str)] = &[
     (
         "failure-domain.beta.kubernetes.io/zone",
         "v1.17",
-        "topology.kubernetes.io/zone",
+        ZONE_LABEL,
     ),
     (
         "beta.kubernetes.io/instance-type",
@@ -37,11 +40,7 @@ const ANNOTATIONS: &[(&str, &str, &str)] = &[
         "v1.16+",
         "priorityClassName",
     ),
-    (
-        "seccomp.security.alpha.kubernetes.io/pod",
-        "v1.27+",
-        "seccompProfile",
-    ),
+    (SECCOMP_POD_ANNOTATION, "v1.27+", "seccompProfile"),
     ("security.alpha.kubernetes.io/sysctls", "v1.11+", "sysctls"),
     (
         "security.alpha.kubernetes.io/unsafe-sysctls",

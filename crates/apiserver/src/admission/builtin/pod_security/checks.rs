@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 
 use coracle_api::json::{items, text};
+use coracle_api::well_known::SECCOMP_POD_ANNOTATION;
 use coracle_api::workload::pod::SAFE_SYSCTLS;
 use serde_json::Value;
 
@@ -491,7 +492,7 @@ fn seccomp(pod: &Pod<'_>, version: Version) -> Option<Violation> {
 
 /// Before version 1.19 annotations named the profiles.
 fn old_seccomp(pod: &Pod<'_>) -> Option<Violation> {
-    let names: Vec<String> = std::iter::once("seccomp.security.alpha.kubernetes.io/pod".to_owned())
+    let names: Vec<String> = std::iter::once(SECCOMP_POD_ANNOTATION.to_owned())
         .chain(
             pod.containers()
                 .map(|c| format!("container.seccomp.security.alpha.kubernetes.io/{}", name(c))),

@@ -1,0 +1,70 @@
+//! The names of labels, annotations, finalizers, Secret types and signers that several crates use.
+//!
+//! Most come from <https://kubernetes.io/docs/reference/labels-annotations-taints/>. A name that
+//! belongs to a rule of this crate is defined beside that rule, as the keys of taints are. A name
+//! that only one crate uses stays there.
+
+// Labels of Nodes.
+
+/// The name of a node's machine.
+pub const HOSTNAME_LABEL: &str = "kubernetes.io/hostname";
+/// The operating system that a node's pods see.
+pub const OS_LABEL: &str = "kubernetes.io/os";
+/// A node's CPU architecture, as Go names it: `amd64`, `arm64`.
+pub const ARCH_LABEL: &str = "kubernetes.io/arch";
+/// The name of [`OS_LABEL`] before Kubernetes 1.14.
+pub const BETA_OS_LABEL: &str = "beta.kubernetes.io/os";
+/// The name of [`ARCH_LABEL`] before Kubernetes 1.14.
+pub const BETA_ARCH_LABEL: &str = "beta.kubernetes.io/arch";
+/// The operating system of a node's machine, which may differ from [`OS_LABEL`].
+pub const HOST_OS_LABEL: &str = "coracle.dev/host-os";
+/// The availability zone of a node.
+pub const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
+/// The label of a worker's Node. `kubectl get nodes` shows it as the role.
+pub const WORKER_ROLE: &str = "node-role.kubernetes.io/worker";
+
+// Workloads.
+
+/// The label that tells the pods of a Deployment's ReplicaSets apart.
+pub const POD_TEMPLATE_HASH_LABEL: &str = "pod-template-hash";
+/// The label with the revision of a StatefulSet's or a DaemonSet's pod.
+pub const CONTROLLER_REVISION_LABEL: &str = "controller-revision-hash";
+/// The annotation with the number of a rollout, on a Deployment and its ReplicaSets.
+pub const DEPLOYMENT_REVISION_ANNOTATION: &str = "deployment.kubernetes.io/revision";
+/// The annotation in which `kubectl apply` keeps the object that it last sent.
+pub const LAST_APPLIED_ANNOTATION: &str = "kubectl.kubernetes.io/last-applied-configuration";
+/// The deprecated annotation with a pod's seccomp profile.
+pub const SECCOMP_POD_ANNOTATION: &str = "seccomp.security.alpha.kubernetes.io/pod";
+
+// Services and Ingresses.
+
+/// The label of the Endpoints and EndpointSlices of a Service without a cluster IP.
+pub const HEADLESS_LABEL: &str = "service.kubernetes.io/headless";
+/// The label of the Endpoints that a controller maintains for a Service. They name no owner.
+pub const ENDPOINTS_MANAGED_BY_LABEL: &str = "endpoints.kubernetes.io/managed-by";
+/// The label of Endpoints that are not mirrored into EndpointSlices.
+pub const SKIP_MIRROR_LABEL: &str = "endpointslice.kubernetes.io/skip-mirror";
+/// The annotation of the IngressClass that Ingresses without a class get.
+pub const DEFAULT_INGRESS_CLASS_ANNOTATION: &str = "ingressclass.kubernetes.io/is-default-class";
+
+// Storage.
+
+/// The annotation of the StorageClass that claims without a class get.
+pub const DEFAULT_STORAGE_CLASS_ANNOTATION: &str = "storageclass.kubernetes.io/is-default-class";
+/// The annotation that named a storage class before the field `storageClassName` existed.
+pub const BETA_STORAGE_CLASS_ANNOTATION: &str = "volume.beta.kubernetes.io/storage-class";
+/// The finalizer that keeps a VolumeAttributesClass while it is in use.
+pub const VAC_PROTECTION_FINALIZER: &str = "kubernetes.io/vac-protection";
+
+// Secrets and certificates.
+
+/// The annotation in which a token Secret names its ServiceAccount.
+pub const SERVICE_ACCOUNT_NAME_ANNOTATION: &str = "kubernetes.io/service-account.name";
+/// The type of a Secret with the token of a ServiceAccount.
+pub const SERVICE_ACCOUNT_TOKEN_SECRET: &str = "kubernetes.io/service-account-token";
+/// The type of a Secret with registry credentials in the format of `~/.docker/config.json`.
+pub const DOCKER_CONFIG_JSON_SECRET: &str = "kubernetes.io/dockerconfigjson";
+/// The type of a Secret with registry credentials in the older format of `~/.dockercfg`.
+pub const DOCKERCFG_SECRET: &str = "kubernetes.io/dockercfg";
+/// The signer of the client certificates that the API server accepts.
+pub const API_SERVER_CLIENT_SIGNER: &str = "kubernetes.io/kube-apiserver-client";
