@@ -303,6 +303,7 @@ fn only_crates_that_do_io_have_lints_of_their_own() {
         "crates/coracle/clippy.toml",
         "crates/credentials/clippy.toml",
         "crates/disk/clippy.toml",
+        "crates/http/clippy.toml",
         "crates/images/clippy.toml",
         "crates/manifest/clippy.toml",
         "crates/member/clippy.toml",

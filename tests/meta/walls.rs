@@ -94,6 +94,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "store",
         ],
     ),
+    ("coracle-http", &[]),
     (
         "coracle-images",
         &["base", "disk", "os", "outbound", "runtime"],
@@ -134,7 +135,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ),
     (
         "coracle-network",
-        &["api", "base", "outbound", "runtime", "store"],
+        &["api", "base", "http", "outbound", "runtime", "store"],
     ),
     ("coracle-node", &["api", "base", "runtime"]),
     (
@@ -164,7 +165,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
         ],
     ),
     ("coracle-os", &[]),
-    ("coracle-outbound", &[]),
+    ("coracle-outbound", &["http"]),
     (
         "coracle-peers",
         &[
@@ -174,6 +175,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "credentials",
             "disk",
             "engine",
+            "http",
             "network",
             "os",
             "outbound",
@@ -184,7 +186,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "store",
         ],
     ),
-    ("coracle-probe", &["outbound", "runtime"]),
+    ("coracle-probe", &["http", "outbound", "runtime"]),
     ("coracle-raft", &["base"]),
     (
         "coracle-replica",
@@ -208,16 +210,16 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("coracle-runtime", &["api", "base"]),
     (
         "coracle-runtime-docker",
-        &["api", "base", "disk", "probe", "runtime", "sandbox"],
+        &["api", "base", "disk", "http", "probe", "runtime", "sandbox"],
     ),
     (
         "coracle-runtime-function",
-        &["api", "base", "network", "probe", "runtime", "sandbox"],
+        &["api", "base", "http", "probe", "runtime", "sandbox"],
     ),
     (
         "coracle-runtime-wasm",
         &[
-            "api", "base", "disk", "images", "os", "probe", "runtime", "sandbox",
+            "api", "base", "disk", "http", "images", "os", "probe", "runtime", "sandbox",
         ],
     ),
     ("coracle-sandbox", &["disk", "os", "runtime"]),
@@ -231,6 +233,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "credentials",
             "disk",
             "engine",
+            "http",
             "manifest",
             "network",
             "node-driver",

@@ -2,13 +2,20 @@
 //! fast ones need few system calls.
 
 use std::io;
+use std::time::Duration;
 
 use futures_util::FutureExt as _;
+use hyper::upgrade::OnUpgrade;
+use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, split};
 
 /// The initial and the largest read size.
 const FIRST: usize = 8 << 10;
 const MOST: usize = 64 << 10;
+
+/// How long one end of a connection that has switched protocols may go on after the other end has
+/// closed its side.
+const HALF_WAIT: Duration = Duration::from_secs(10);
 
 /// Copies in both directions until both have ended. Each direction closes independently.
 ///
@@ -24,6 +31,25 @@ pub async fn both_ways(
     let there = one_way(&mut from_one, &mut to_other);
     let back = one_way(&mut from_other, &mut to_one);
     tokio::try_join!(there, back).map(drop)
+}
+
+/// Copies between two connections after both have switched protocols. An end that does not close
+/// after the other one did would hold the connection for ever, so it has a limited time.
+pub(crate) async fn both_upgraded(one: OnUpgrade, other: OnUpgrade) {
+    let (Ok(one), Ok(other)) = (one.await, other.await) else {
+        return;
+    };
+    let (mut from_one, mut to_one) = split(TokioIo::new(one));
+    let (mut from_other, mut to_other) = split(TokioIo::new(other));
+    let mut there = std::pin::pin!(one_way(&mut from_one, &mut to_other));
+    let mut back = std::pin::pin!(one_way(&mut from_other, &mut to_one));
+    let rest = tokio::select! {
+        ended = &mut there => ended.map(|()| back as std::pin::Pin<&mut (dyn Future<Output = _> + Send)>),
+        ended = &mut back => ended.map(|()| there as _),
+    };
+    if let Ok(rest) = rest {
+        let _ = tokio::time::timeout(HALF_WAIT, rest).await;
+    }
 }
 
 /// Copies one stream to the other until its end, then shuts down the writer.

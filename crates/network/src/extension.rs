@@ -11,6 +11,9 @@ use bytes::Bytes;
 use coracle_api::resources::{ENDPOINT_SLICES, SERVICES};
 use coracle_api::typed::SERVICE_NAME_LABEL;
 use coracle_api::{Endpoint, ObjectKey, Revision, Status, UserInfo};
+use coracle_http::body;
+use coracle_http::client::{Http1Sender, http1};
+use coracle_http::headers::{append_forwarded_for, requested_upgrade};
 use coracle_outbound::{Alpn, Authorities, CertifiedKey, TlsClient, Trust};
 use coracle_runtime::ByteStream;
 use coracle_store::View;
@@ -18,11 +21,7 @@ use futures_util::future::BoxFuture;
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, header};
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
-use hyper::client::conn::http1::{
-    SendRequest, {self},
-};
 use hyper::upgrade::OnUpgrade;
-use hyper_util::rt::TokioIo;
 use serde_json::Value;
 use tokio::time::Instant;
 use tokio_util::compat::{FuturesAsyncReadCompatExt as _, TokioAsyncReadCompatExt as _};
@@ -96,7 +95,7 @@ impl Server {
 #[derive(Debug)]
 struct Connection {
     server: Server,
-    sender: SendRequest<Body>,
+    sender: Http1Sender,
     opened: Instant,
     /// The value of [`routes`] when the connection was opened.
     routes: Vec<Revision>,
@@ -161,7 +160,7 @@ impl Client {
                 connection.sender.ready().await?;
                 let response = connection
                     .sender
-                    .send_request(request.clone().map(Body::from))
+                    .send_request(request.clone().map(body::full))
                     .await?;
                 Ok::<_, hyper::Error>((connection, response))
             };
@@ -215,7 +214,7 @@ impl Client {
         permit: StreamPermit,
     ) -> BoxFuture<'a, Result<Response<Body>, Status>> {
         Box::pin(async move {
-            let (protocol, upgrade) = proxy::upgrade_of(&parts.headers)
+            let (protocol, upgrade) = requested_upgrade(&parts.headers)
                 .zip(parts.extensions.get::<OnUpgrade>().cloned())
                 .unzip();
             let host = server.endpoint.authority();
@@ -226,7 +225,9 @@ impl Client {
                 protocol.as_ref(),
                 body.into(),
             )?;
-            proxy::tell_client(request.headers_mut(), address);
+            if let Some(address) = address {
+                append_forwarded_for(request.headers_mut(), address);
+            }
             name_user(request.headers_mut(), user).map_err(|_| {
                 Status::bad_request(
                     "the name, groups or extras of the user do not fit into headers",
@@ -236,7 +237,7 @@ impl Client {
                 let stream = connect(plane, server)
                     .await
                     .map_err(|why| proxy::unreachable(&why))?;
-                proxy::send(stream.compat(), request).await
+                proxy::send(Box::new(stream.compat()), request).await
             };
             let late = |_| proxy::unreachable("context deadline exceeded");
             let response = tokio::time::timeout(ANSWER_WAIT, answering)
@@ -275,10 +276,8 @@ async fn open(
     server: &Server,
     routes: Vec<Revision>,
 ) -> Result<Connection, String> {
-    let stream = TokioIo::new(connect(plane, server).await?.compat());
-    let (sender, connection) = http1::handshake(stream)
-        .await
-        .map_err(|error| error.to_string())?;
+    let stream = Box::new(connect(plane, server).await?.compat());
+    let (sender, connection) = http1(stream).await.map_err(|error| error.to_string())?;
     tokio::spawn(
         plane
             .shutdown

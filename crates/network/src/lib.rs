@@ -13,7 +13,7 @@ pub mod accept;
 pub mod carry;
 pub mod dialer;
 pub mod dns;
-mod ending;
+
 pub mod extension;
 pub mod guest_http;
 #[cfg(target_os = "linux")]
@@ -32,7 +32,6 @@ pub mod traffic;
 pub mod tunnel;
 mod unread;
 
-pub use ending::Ending;
 pub use plane::{Api, DataPlane, Opens, Pods, Responding, Unanswered};
 pub use range::Range;
 pub use reporter::Reporter;

@@ -9,7 +9,8 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use http::{HeaderValue, Request, Version, header};
+use coracle_http::headers::has_grpc_content_type;
+use http::{Request, Version, header};
 use http_body::{Body, Frame, SizeHint};
 use http_body_util::BodyExt as _;
 use tokio::sync::oneshot;
@@ -53,14 +54,9 @@ where
     }
 }
 
-/// Whether a request is gRPC, which exists only over HTTP/2. gRPC-Web has another content type.
+/// Whether a request is gRPC, which exists only over HTTP/2.
 pub(crate) fn is_grpc<B>(request: &Request<B>) -> bool {
-    let kind = request
-        .headers()
-        .get(header::CONTENT_TYPE)
-        .map(HeaderValue::as_bytes);
-    let rest = kind.and_then(|kind| kind.strip_prefix(b"application/grpc"));
-    request.version() == Version::HTTP_2 && matches!(rest, Some([] | [b'+' | b';', ..]))
+    request.version() == Version::HTTP_2 && has_grpc_content_type(request.headers())
 }
 
 /// The body that [`discard_unread`] gives to its handler. A drop returns the unread rest.

@@ -7,15 +7,13 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use coracle_http::body::{self, BoxBody};
+use coracle_http::client::{Http1Sender, http1};
 use futures_util::future::BoxFuture;
 use http::header::{AUTHORIZATION, CONTENT_LENGTH, HOST, LOCATION, USER_AGENT};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
-use http_body_util::{BodyExt as _, Full};
+use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
-use hyper::client::conn::http1::{
-    SendRequest, {self},
-};
-use hyper_util::rt::TokioIo;
 use tokio::time::timeout;
 use url::{Origin, Position, Url};
 
@@ -96,7 +94,7 @@ impl Request {
         self.method == Method::GET || self.method == Method::HEAD
     }
 
-    fn encode(&self) -> Result<http::Request<Full<Bytes>>, HttpError> {
+    fn encode(&self) -> Result<http::Request<BoxBody>, HttpError> {
         let mut head = http::Request::builder()
             .method(&self.method)
             .uri(&self.url[Position::BeforePath..Position::AfterQuery])
@@ -107,7 +105,7 @@ impl Request {
             head = head.header(CONTENT_LENGTH, self.body.len());
         }
         let mut request = head
-            .body(Full::new(self.body.clone()))
+            .body(body::full(self.body.clone()))
             .map_err(|_| HttpError::Url)?;
         request.headers_mut().extend(self.headers.clone());
         Ok(request)
@@ -188,7 +186,7 @@ struct Connection {
     origin: Origin,
     /// `None` behind a proxy.
     peer: Option<SocketAddr>,
-    sender: SendRequest<Full<Bytes>>,
+    sender: Http1Sender,
 }
 
 /// A client for one task, such as a pull. Its connections close when it and its responses are
@@ -311,9 +309,7 @@ impl HttpClient {
             stream =
                 Box::new(secured.map_err(|error| HttpError::Handshake(host.to_owned(), error))?);
         }
-        let (sender, connection) = http1::handshake(TokioIo::new(stream))
-            .await
-            .map_err(HttpError::Protocol)?;
+        let (sender, connection) = http1(stream).await.map_err(HttpError::Protocol)?;
         tokio::spawn(connection);
         Ok(Connection {
             origin: url.origin(),

@@ -20,7 +20,7 @@ mod tls;
 pub use client::{HttpClient, HttpError, Request, Response};
 pub use proxy::ProxyError;
 pub use reach::{RESTRICTED, Reach, is_restricted};
-pub use route::{ConnectError, Route, Scheme, Stream, Transport, lookup, tcp};
+pub use route::{ConnectError, Route, Scheme, lookup, tcp};
 pub use tls::{
     Alpn, Authorities, BundleError, HandshakeError, IdentityError, Pem, TlsClient, Trust,
     certified_key, provider,

@@ -6,12 +6,11 @@
 use std::pin::pin;
 use std::sync::{Arc, LazyLock};
 
-use bytes::Bytes;
+use coracle_http::body;
+use coracle_http::client::{Stream, http1, send_once};
 use http::header::{HOST, PROXY_AUTHORIZATION};
 use http::{HeaderValue, Request, StatusCode, Uri};
-use http_body_util::Empty;
 use hyper::body::Incoming;
-use hyper::client::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::client::proxy::matcher::Matcher;
 use hyper_util::rt::TokioIo;
@@ -19,7 +18,7 @@ use tokio::sync::Mutex;
 use tokio::time::timeout;
 
 use crate::reach::Reach;
-use crate::route::{CONNECT_TIMEOUT, ConnectError, Route, Scheme, Stream};
+use crate::route::{CONNECT_TIMEOUT, ConnectError, Route, Scheme};
 use crate::tls::{Alpn, HandshakeError, TlsClient, Trust};
 
 /// The bytes that wait in each direction between a client and its relay.
@@ -202,11 +201,9 @@ impl Proxy {
     async fn tunnel(&self, stream: Stream, server: String) -> Result<Stream, ProxyError> {
         let mut request = Request::connect(&server)
             .header(HOST, &server)
-            .body(Empty::<Bytes>::new())?;
+            .body(body::empty())?;
         self.authorize(&mut request);
-        let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
-        tokio::spawn(connection.with_upgrades());
-        let response = sender.send_request(request).await?;
+        let response = send_once(stream, request).await?;
         if !response.status().is_success() {
             return Err(ProxyError::Refused {
                 server,
@@ -221,7 +218,7 @@ impl Proxy {
     /// client sends.
     async fn relay(&self, stream: Stream, server: String) -> Result<Stream, ProxyError> {
         let host = HeaderValue::try_from(&server).map_err(http::Error::from)?;
-        let (sender, upstream) = http1::handshake::<_, Incoming>(TokioIo::new(stream)).await?;
+        let (sender, upstream) = http1(stream).await?;
         let sender = Arc::new(Mutex::new(sender));
         let proxy = self.clone();
         let service = service_fn(move |mut request: Request<Incoming>| {
@@ -241,7 +238,7 @@ impl Proxy {
                 *request.uri_mut() = url?;
                 let mut sender = sender.lock().await;
                 sender.ready().await?;
-                Ok::<_, ProxyError>(sender.send_request(request).await?)
+                Ok::<_, ProxyError>(sender.send_request(request.map(body::boxed)).await?)
             }
         });
         let (near, far) = tokio::io::duplex(RELAY_BUFFER_BYTES);

@@ -6,8 +6,8 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::pin::pin;
 use std::time::Duration;
 
+use coracle_http::client::Stream;
 use futures_util::future::{BoxFuture, select};
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
@@ -24,14 +24,6 @@ const FALLBACK_DELAY: Duration = Duration::from_millis(250);
 /// How long a lookup may take when a proxy can resolve the name instead. Such networks often drop
 /// DNS queries.
 const PROXIED_LOOKUP_WAIT: Duration = Duration::from_secs(3);
-
-/// A stream of bytes in both directions.
-pub trait Transport: AsyncRead + AsyncWrite + Send + Unpin {}
-
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Transport for T {}
-
-/// A connection to a server, direct or through a proxy.
-pub type Stream = Box<dyn Transport>;
 
 /// What the client will speak, which selects the proxy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

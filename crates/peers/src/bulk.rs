@@ -16,9 +16,12 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use coracle_api::{Status, UserInfo};
 use coracle_apiserver::NodeUsage;
+use coracle_http::body::{BoxBody, WakeOnEnd, boxed};
+use coracle_http::client::{Http1Sender, http1};
+use coracle_http::headers::set_upgrade;
+use coracle_network::Unanswered;
 use coracle_network::carry::both_ways;
 use coracle_network::dialer::{PodPort, Protocol, WhileEnding};
-use coracle_network::{Ending, Unanswered};
 use coracle_raft::MemberId;
 use coracle_replica::replica::Replica;
 use coracle_replica::supervisor::Supervisor;
@@ -28,7 +31,6 @@ use http::request::Parts;
 use http::{HeaderValue, Method, Request, Response, StatusCode, header};
 use http_body_util::{BodyExt as _, Limited};
 use hyper::body::Incoming as IncomingBody;
-use hyper::client::conn::http1::SendRequest;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use serde::{Deserialize, Serialize};
@@ -101,12 +103,10 @@ pub struct Dial {
 
 impl Network {
     /// A connection for one request after another.
-    pub async fn bulk(&self, to: MemberId) -> io::Result<SendRequest<Body>> {
+    pub async fn bulk(&self, to: MemberId) -> io::Result<Http1Sender> {
         let stream = Revocable::new(self.connect(to, BULK).await?, to, &self.roster);
-        let (sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
-            .await
-            .map_err(io::Error::other)?;
-        self.runtime.spawn(connection.with_upgrades());
+        let (sender, connection) = http1(Box::new(stream)).await.map_err(io::Error::other)?;
+        self.runtime.spawn(connection);
         Ok(sender)
     }
 
@@ -334,12 +334,7 @@ impl Network {
         let dialing = async {
             let mut sender = self.bulk(to).await.map_err(|error| failed(&error))?;
             let mut request = request(Method::POST, path, Body::from(body));
-            request
-                .headers_mut()
-                .insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
-            request
-                .headers_mut()
-                .insert(header::UPGRADE, HeaderValue::from_static(PASSAGE));
+            set_upgrade(request.headers_mut(), HeaderValue::from_static(PASSAGE));
             let mut response = sender
                 .send_request(request)
                 .await
@@ -432,7 +427,7 @@ impl Network {
         }
         let mut sender = self.bulk(to).await.map_err(|error| unreachable(&error))?;
         let upgrade = parts.extensions.remove::<OnUpgrade>();
-        let mut request = Request::new(body);
+        let mut request = Request::new(boxed(body));
         *request.method_mut() = parts.method.clone();
         let path = parts.uri.path_and_query().map_or("/", |path| path.as_str());
         *request.uri_mut() = path
@@ -523,7 +518,7 @@ fn of_stream(headers: &http::HeaderMap) -> http::HeaderMap {
 
 /// The body of an answer, and the connection that it comes over.
 struct Connected {
-    _sender: SendRequest<Body>,
+    _sender: Http1Sender,
     body: IncomingBody,
 }
 
@@ -547,8 +542,8 @@ impl http_body::Body for Connected {
     }
 }
 
-pub fn request(method: Method, path: &str, body: Body) -> Request<Body> {
-    let mut request = Request::new(body);
+pub fn request(method: Method, path: &str, body: Body) -> Request<BoxBody> {
+    let mut request = Request::new(boxed(body));
     *request.method_mut() = method;
     *request.uri_mut() = path.parse().unwrap_or_default();
     request
@@ -559,8 +554,8 @@ pub fn request(method: Method, path: &str, body: Body) -> Request<Body> {
 
 /// The value that a request is answered with.
 async fn answered<T: serde::de::DeserializeOwned>(
-    sender: &mut SendRequest<Body>,
-    request: Request<Body>,
+    sender: &mut Http1Sender,
+    request: Request<BoxBody>,
 ) -> io::Result<T> {
     let asked = async {
         sender.ready().await.map_err(io::Error::other)?;
@@ -647,7 +642,7 @@ pub(super) async fn serve(
                 )),
             };
             let answered = answered.unwrap_or_else(|(code, why)| text(code, why));
-            Ok::<_, std::convert::Infallible>(answered.map(Ending::new))
+            Ok::<_, std::convert::Infallible>(answered.map(WakeOnEnd::new))
         }
     });
     let connection = hyper::server::conn::http1::Builder::new()

@@ -5,9 +5,8 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use axum::body::Body;
+use coracle_http::client::Http1Sender;
 use coracle_raft::MemberId;
-use hyper::client::conn::http1::SendRequest;
 use tokio::time::Instant;
 
 /// The most idle connections to one member.
@@ -16,7 +15,7 @@ const IDLE_MAX: usize = 32;
 /// could hit a call in transit.
 const AGE_MAX: Duration = Duration::from_secs(5);
 
-type Connections = BTreeMap<MemberId, Vec<(SendRequest<Body>, Instant)>>;
+type Connections = BTreeMap<MemberId, Vec<(Http1Sender, Instant)>>;
 
 /// The idle connections by member, the newest last.
 #[derive(Debug, Default)]
@@ -27,7 +26,7 @@ impl IdleConnections {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn take(&self, member: MemberId) -> Option<SendRequest<Body>> {
+    pub(super) fn take(&self, member: MemberId) -> Option<Http1Sender> {
         let mut all = self.lock();
         all.retain(|_, idle| {
             idle.retain(|(sender, since)| !sender.is_closed() && since.elapsed() < AGE_MAX);
@@ -36,7 +35,7 @@ impl IdleConnections {
         Some(all.get_mut(&member)?.pop()?.0)
     }
 
-    pub(super) fn keep(&self, member: MemberId, sender: SendRequest<Body>) {
+    pub(super) fn keep(&self, member: MemberId, sender: Http1Sender) {
         let mut all = self.lock();
         let idle = all.entry(member).or_default();
         if idle.len() < IDLE_MAX {

@@ -7,11 +7,11 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
+use coracle_http::body;
+use coracle_http::client::http2;
 use coracle_runtime::ProbeResult;
 use http::{HeaderMap, Request};
-use http_body_util::{BodyExt as _, Full, Limited};
-use hyper::client::conn::http2;
-use hyper_util::rt::{TokioExecutor, TokioIo};
+use http_body_util::{BodyExt as _, Limited};
 use tokio_util::compat::FuturesAsyncReadCompatExt as _;
 
 use crate::{Connect, authority, open};
@@ -52,15 +52,14 @@ async fn check(connect: &impl Connect, at: &str, port: u16, service: &str) -> Re
     let stream = open(connect, None, port)
         .await
         .map_err(|why| format!("error: failed to connect to {at}: {why}"))?;
-    let (mut sender, connection) =
-        http2::handshake(TokioExecutor::new(), TokioIo::new(stream.compat()))
-            .await
-            .map_err(|error| failed(&error))?;
+    let (mut sender, connection) = http2(Box::new(stream.compat()))
+        .await
+        .map_err(|error| failed(&error))?;
     let request = Request::post(format!("http://{at}/grpc.health.v1.Health/Check"))
         .header("content-type", "application/grpc")
         .header("te", "trailers")
         .header("user-agent", "kube-probe/1.36")
-        .body(Full::new(question(service)))
+        .body(body::full(question(service)))
         .map_err(|error| failed(&error))?;
     let exchange = async {
         let answer = sender
@@ -143,6 +142,8 @@ fn status(frame: &[u8]) -> Option<u8> {
 #[cfg(test)]
 mod tests {
     use coracle_runtime::{ByteStream, Connecting};
+    use http_body_util::Full;
+    use hyper_util::rt::{TokioExecutor, TokioIo};
     use tokio_util::compat::TokioAsyncReadCompatExt as _;
 
     use super::*;

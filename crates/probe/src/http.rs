@@ -3,15 +3,12 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use bytes::Bytes;
+use coracle_http::body::{self, BoxBody};
+use coracle_http::client::{Stream, http1};
 use coracle_outbound::{HandshakeError, TlsClient};
 use coracle_runtime::ProbeResult;
 use http::response::Parts;
 use http::{HeaderName, HeaderValue, Request};
-use http_body_util::Empty;
-use hyper::client::conn::http1;
-use hyper_util::rt::TokioIo;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::compat::FuturesAsyncReadCompatExt as _;
 use url::{Position, Url};
 
@@ -128,7 +125,7 @@ async fn ask(connect: &impl Connect, address: IpAddr, get: &Get<'_>) -> Result<P
         .await
         .map_err(Failed::Transport)?;
     if !get.https {
-        return send(stream.compat(), request).await;
+        return send(Box::new(stream.compat()), request).await;
     }
     let host = get.host.map_or_else(|| address.to_string(), str::to_owned);
     let secured = TlsClient::unverified()
@@ -138,17 +135,12 @@ async fn ask(connect: &impl Connect, address: IpAddr, get: &Get<'_>) -> Result<P
             HandshakeError::Name(_) => Failed::Request(error.to_string()),
             _ => Failed::Transport(error.to_string()),
         })?;
-    send(secured, request).await
+    send(Box::new(secured), request).await
 }
 
-async fn send(
-    stream: impl AsyncRead + AsyncWrite + Unpin,
-    request: Request<Empty<Bytes>>,
-) -> Result<Parts, Failed> {
+async fn send(stream: Stream, request: Request<BoxBody>) -> Result<Parts, Failed> {
     let transport = |error: hyper::Error| Failed::Transport(error.to_string());
-    let (mut sender, connection) = http1::handshake(TokioIo::new(stream))
-        .await
-        .map_err(transport)?;
+    let (mut sender, connection) = http1(stream).await.map_err(transport)?;
     let answer = sender.send_request(request);
     tokio::pin!(connection, answer);
     // The connection is driven until the answer's head is there; the probe ignores the body.
@@ -168,10 +160,10 @@ fn request(
     authority: &str,
     path: &str,
     headers: &[(String, String)],
-) -> Result<Request<Empty<Bytes>>, Failed> {
+) -> Result<Request<BoxBody>, Failed> {
     let invalid = |what: &str| Failed::Request(format!("invalid probe: {what}"));
     let mut request = Request::get(rooted(path))
-        .body(Empty::new())
+        .body(body::empty())
         .map_err(|error| invalid(&error.to_string()))?;
     let map = request.headers_mut();
     map.insert(

@@ -4,17 +4,15 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::{fmt, io};
 
-use axum::body::Body;
 use bytes::Bytes;
-use coracle_network::Ending;
+use coracle_http::body::{self, BoxBody, WakeOnEnd};
+use coracle_http::client::{http2, send_once};
 use coracle_runtime::Destination;
 use futures_util::future::BoxFuture;
 use http::header::HOST;
 use http::{HeaderValue, Request, Response, Uri, Version};
 use http_body_util::{BodyExt as _, Limited};
 use hyper::body::Incoming;
-use hyper::client::conn::{http1, http2};
-use hyper_util::rt::{TokioExecutor, TokioIo};
 
 use crate::{BoxError, Connection};
 
@@ -59,7 +57,7 @@ impl HttpClient {
     /// As [`Self::fetch`].
     pub async fn get(&self, url: &str) -> io::Result<Response<Bytes>> {
         let request = Request::get(url)
-            .body(Body::empty())
+            .body(body::empty())
             .map_err(|error| invalid(format!("{url:?}: {error}")))?;
         self.fetch(request).await
     }
@@ -93,7 +91,7 @@ impl HttpClient {
     where
         B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static,
     {
-        exchange(Arc::clone(&self.dial), request.map(Body::new))
+        exchange(Arc::clone(&self.dial), request.map(body::boxed))
     }
 }
 
@@ -116,11 +114,11 @@ where
 
 fn exchange(
     dial: Arc<Dial>,
-    request: Request<Body>,
+    request: Request<BoxBody>,
 ) -> BoxFuture<'static, io::Result<Response<Incoming>>> {
     Box::pin(async move {
         let uri = request.uri().clone();
-        let mut request = request.map(Ending::new);
+        let mut request = request.map(|body| -> BoxBody { Box::pin(WakeOnEnd::new(body)) });
         let (Some("http"), Some(host)) = (uri.scheme_str(), uri.host()) else {
             return Err(invalid(format!(
                 "\"{uri}\" is not of the form http://HOST[:PORT]/PATH"
@@ -138,7 +136,7 @@ fn exchange(
                 "the URL of {host} has a user name or an invalid port"
             )));
         }
-        let stream = TokioIo::new(
+        let stream = Box::new(
             dial(Destination {
                 host: host.to_owned(),
                 port: uri.port_u16().unwrap_or(80),
@@ -152,9 +150,7 @@ fn exchange(
             )
         };
         if request.version() == Version::HTTP_2 {
-            let (mut sender, connection) = http2::handshake(TokioExecutor::new(), stream)
-                .await
-                .map_err(broken)?;
+            let (mut sender, connection) = http2(stream).await.map_err(broken)?;
             tokio::spawn(connection);
             return sender.send_request(request).await.map_err(broken);
         }
@@ -165,9 +161,7 @@ fn exchange(
             |query| format!("{}?{query}", uri.path()),
         );
         *request.uri_mut() = Uri::try_from(target).map_err(|error| invalid(error.to_string()))?;
-        let (mut sender, connection) = http1::handshake(stream).await.map_err(broken)?;
-        tokio::spawn(connection.with_upgrades());
-        sender.send_request(request).await.map_err(broken)
+        send_once(stream, request).await.map_err(broken)
     })
 }
 

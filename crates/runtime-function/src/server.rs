@@ -9,7 +9,7 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::extract::ConnectInfo;
 use bytes::Bytes;
-use coracle_network::Ending;
+use coracle_http::body::WakeOnEnd;
 use coracle_sandbox::clients::Clients;
 use futures_util::future::BoxFuture;
 use http::{Request, Response, StatusCode};
@@ -164,7 +164,7 @@ fn respond(
     let answering = caught(service.oneshot(request));
     Box::pin(async move {
         let why = match answering.await {
-            Ok(Ok(response)) => return Ok(response.map(|body| Body::new(Ending::new(body)))),
+            Ok(Ok(response)) => return Ok(response.map(|body| Body::new(WakeOnEnd::new(body)))),
             Ok(Err(error)) => format!("failed: {error}"),
             Err(text) => format!("panicked: {text}"),
         };

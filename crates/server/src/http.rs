@@ -13,8 +13,8 @@ use coracle_apiserver::rbac::check_request;
 use coracle_apiserver::{RequestLabels, TunnelSpec};
 use coracle_credentials::keyring::Credential;
 use coracle_engine::{Answer, Published as _, unavailable};
+use coracle_http::body::WakeOnEnd;
 use coracle_manifest::caller::Caller;
-use coracle_network::Ending;
 use coracle_network::tunnel::proxy::is_proxy;
 use coracle_routes::{Found, Permission};
 use futures_util::future::{FutureExt as _, select_all};
@@ -139,7 +139,7 @@ async fn handle(
         movement.become_tunnel();
         return response;
     }
-    response.map(|body| Body::new(Ending::new(Moving::new(body, movement))))
+    response.map(|body| Body::new(WakeOnEnd::new(Moving::new(body, movement))))
 }
 
 /// Ends a watch, a log or a tunnel with the credential or the dashboard session that opened it.

@@ -10,6 +10,7 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use coracle_api::Uid;
 use coracle_engine::worker::may_dial;
+use coracle_http::headers::set_upgrade;
 use coracle_network::dialer::{self, PodPort};
 use coracle_peers::bulk::{
     Answered, BODY_BYTES_MAX, Complete, Dial, HEAD_WAIT, PASSAGE, PeerHandler, Piece, USER, user_of,
@@ -275,12 +276,7 @@ fn switch(upgrade: OnUpgrade, stream: ByteStream) -> Response<Body> {
     });
     let mut response = Response::new(Body::empty());
     *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
-    response
-        .headers_mut()
-        .insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
-    response
-        .headers_mut()
-        .insert(header::UPGRADE, HeaderValue::from_static(PASSAGE));
+    set_upgrade(response.headers_mut(), HeaderValue::from_static(PASSAGE));
     response
 }
 

@@ -95,7 +95,7 @@ async fn the_certificate_of_a_worker_opens_no_route_of_full_members() {
             let admin = UserInfo::admin("admin");
             let (mut parts, body) = request().into_parts();
             let as_admin = network
-                .pass_on(to, &admin, &mut parts, body, ())
+                .pass_on(to, &admin, &mut parts, Body::new(body), ())
                 .await
                 .unwrap();
             assert_eq!(

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use coracle_api::Uid;
 use coracle_runtime::{Connecting, Runtime};
 use hyper::body::Incoming;
+use hyper_util::rt::TokioIo;
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
 use rustls::pki_types::PrivateKeyDer;
 use serde_json::json;

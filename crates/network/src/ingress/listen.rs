@@ -6,8 +6,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_runtime::HttpBody;
-use http_body_util::BodyExt as _;
+use coracle_http::body::{WakeOnEnd, boxed};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
@@ -20,7 +19,7 @@ use tokio_util::task::TaskTracker;
 
 use super::Shared;
 use super::proxy::{Client, Switched};
-use crate::{Ending, accept, discard_unread};
+use crate::{accept, discard_unread};
 
 /// How many connections each socket has at a time.
 const CONNECTIONS_MAX: usize = 4096;
@@ -95,13 +94,12 @@ async fn requests(
         let switched = switched.clone();
         discard_unread(request, move |request| async move {
             let routes = shared.routes();
-            let request =
-                request.map(|body| Box::pin(Ending::new(body).map_err(Into::into)) as HttpBody);
+            let request = request.map(|body| boxed(WakeOnEnd::new(body)));
             let response = shared
                 .proxy
                 .respond(&routes, client, &switched, request)
                 .await;
-            Ok::<_, Infallible>(response.map(Ending::new))
+            Ok::<_, Infallible>(response.map(WakeOnEnd::new))
         })
     });
     let mut builder = auto::Builder::new(TokioExecutor::new());

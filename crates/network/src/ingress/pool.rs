@@ -7,11 +7,11 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use coracle_http::client::{Http1Sender, Http2Builder, Http2Sender, http1, http2_with};
 use coracle_runtime::{ByteStream, HttpBody};
 use http::{Request, Response};
 use hyper::body::Incoming;
-use hyper::client::conn::{http1, http2};
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::rt::{TokioExecutor, TokioTimer};
 use tokio::time::Instant;
 use tokio_util::compat::FuturesAsyncReadCompatExt as _;
 
@@ -69,8 +69,8 @@ pub(super) struct Lease {
 
 #[derive(Debug)]
 enum Sender {
-    Http1(http1::SendRequest<HttpBody>),
-    Http2(http2::SendRequest<HttpBody>, Stream),
+    Http1(Http1Sender),
+    Http2(Http2Sender, Stream),
 }
 
 /// Counts a request of an HTTP/2 connection until it is dropped.
@@ -144,23 +144,23 @@ impl Pool {
         connection: Arc<Connection>,
         is_http2: bool,
     ) -> hyper::Result<Lease> {
-        let stream = TokioIo::new(stream.compat());
+        let stream = Box::new(stream.compat());
         if !is_http2 {
-            let (sender, driver) = http1::handshake(stream).await?;
-            tokio::spawn(driver.with_upgrades());
+            let (sender, driver) = http1(stream).await?;
+            tokio::spawn(driver);
             return Ok(Lease {
                 sender: Sender::Http1(sender),
                 connection,
             });
         }
-        let (sender, driver) = http2::Builder::new(TokioExecutor::new())
+        let mut settings = Http2Builder::new(TokioExecutor::new());
+        settings
             .timer(TokioTimer::new())
             .keep_alive_interval(PING_AFTER)
             .initial_stream_window_size(WINDOW_BYTES)
             // Each stream has its room, so a slow client stalls no other.
-            .initial_connection_window_size(WINDOW_BYTES * STREAMS_MAX as u32)
-            .handshake(stream)
-            .await?;
+            .initial_connection_window_size(WINDOW_BYTES * STREAMS_MAX as u32);
+        let (sender, driver) = http2_with(settings, stream).await?;
         tokio::spawn(driver);
         let lease = Lease {
             sender: Sender::Http2(sender, Stream::default()),

@@ -8,10 +8,14 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
+use coracle_http::headers::{
+    FORWARDED_FOR, accepts_trailers, join_cookies, remove_hop_by_hop, requested_upgrade,
+    set_upgrade,
+};
 use coracle_runtime::HttpBody;
 use http::request::Parts;
 use http::uri::PathAndQuery;
-use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, Uri, Version, header};
+use http::{HeaderValue, Request, Response, StatusCode, Uri, Version, header};
 use http_body::{Body, Frame, SizeHint};
 use http_body_util::{BodyExt as _, Full};
 use tokio::time::timeout;
@@ -23,11 +27,11 @@ use super::pool::{Lease, Pool, Stream};
 use super::routes::{Routes, Target, app_protocol};
 use super::upload::{Rest, Upload};
 use crate::DataPlane;
+use crate::carry::both_upgraded;
 use crate::dialer::{
     Place, Protocol, ServicePort, Taken, Via, {self},
 };
 use crate::traffic::Open;
-use crate::tunnel::proxy::{both_upgraded, drop_hop_by_hop, join_cookies, upgrade_of};
 use crate::unread::is_grpc;
 
 /// How long a request may make no progress before its answer begins, and after that answer has
@@ -134,7 +138,7 @@ impl Proxy {
                 .windows(2)
                 .any(|at| at.eq_ignore_ascii_case(b"h2"))
         };
-        let upgrade = upgrade_of(request.headers()).filter(|protocols| !is_h2c(protocols));
+        let upgrade = requested_upgrade(request.headers()).filter(|protocols| !is_h2c(protocols));
         let theirs = upgrade.is_some().then(|| hyper::upgrade::on(&mut request));
         let is_http2 =
             upgrade.is_none() && (speaks_http2 || target.options.is_http2 || is_grpc(&request));
@@ -163,7 +167,7 @@ impl Proxy {
             return Ok(answer.map(|_| whole(String::new())));
         }
         *answer.version_mut() = Version::default();
-        drop_hop_by_hop(answer.headers_mut());
+        remove_hop_by_hop(answer.headers_mut());
         Ok(answer.map(|body| Box::pin(Counted { body, _open: open }) as HttpBody))
     }
 
@@ -342,14 +346,6 @@ async fn buffer_short(request: &mut Request<HttpBody>) -> Result<(), Refusal> {
     Ok(())
 }
 
-fn accepts_trailers(headers: &HeaderMap) -> bool {
-    let mut codings = headers
-        .get_all(header::TE)
-        .iter()
-        .flat_map(|value| value.as_bytes().split(|byte| *byte == b','));
-    codings.any(|coding| coding.trim_ascii().eq_ignore_ascii_case(b"trailers"))
-}
-
 /// A request in the protocol of its connection.
 fn framed(mut head: Parts, body: HttpBody, lease: &Lease) -> Result<Request<HttpBody>, Refusal> {
     if lease.is_http2() {
@@ -467,7 +463,7 @@ fn forwarded<B>(
     parts.uri = path.into();
     parts.version = Version::HTTP_11;
     let accepts_trailers = accepts_trailers(&parts.headers);
-    drop_hop_by_hop(&mut parts.headers);
+    remove_hop_by_hop(&mut parts.headers);
     if accepts_trailers {
         parts
             .headers
@@ -481,7 +477,7 @@ fn forwarded<B>(
     let value = |text: &str| HeaderValue::from_str(text).map_err(|_| invalid_host());
     let address = value(&client.address.to_string())?;
     let host = value(host)?;
-    headers.insert("x-forwarded-for", address.clone());
+    headers.insert(FORWARDED_FOR, address.clone());
     headers.insert("x-real-ip", address);
     headers.insert("x-forwarded-host", host.clone());
     headers.insert("x-forwarded-port", HeaderValue::from(client.port));
@@ -491,8 +487,7 @@ fn forwarded<B>(
     );
     headers.insert(header::HOST, host);
     if let Some(protocol) = upgrade {
-        headers.insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
-        headers.insert(header::UPGRADE, protocol);
+        set_upgrade(headers, protocol);
     }
     Ok(Request::from_parts(parts, body))
 }
@@ -579,7 +574,7 @@ mod tests {
             .header("host", "h:80")
             .header("connection", "Upgrade");
         let request = request.header("upgrade", "websocket").body(()).unwrap();
-        let upgrade = upgrade_of(request.headers());
+        let upgrade = requested_upgrade(request.headers());
         assert_eq!(upgrade, Some(HeaderValue::from_static("websocket")));
         let request = forwarded(request, client(), "h:80", upgrade).unwrap();
         assert_eq!(

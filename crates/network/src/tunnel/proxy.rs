@@ -9,6 +9,12 @@ use std::time::Duration;
 use axum::body::{Body, HttpBody as _};
 use coracle_api::resources::{PODS, SERVICES};
 use coracle_api::{ObjectKey, Reason, Status};
+use coracle_http::body::boxed;
+use coracle_http::client::{Stream, send_once};
+use coracle_http::headers::{
+    append_forwarded_for, join_cookies, remove_hop_by_hop, requested_host, requested_upgrade,
+    set_upgrade,
+};
 use coracle_outbound::TlsClient;
 use coracle_runtime::ByteStream;
 use coracle_store::View;
@@ -18,15 +24,12 @@ use http::{
     HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri, Version, header,
 };
 use hyper::body::Incoming;
-use hyper::client::conn::http1;
 use hyper::upgrade::OnUpgrade;
-use hyper_util::rt::TokioIo;
-use tokio::io::{AsyncRead, AsyncWrite, split as split_stream};
 use tokio_util::compat::FuturesAsyncReadCompatExt as _;
 
 use super::StreamPermit;
 use crate::DataPlane;
-use crate::carry::one_way;
+use crate::carry::both_upgraded;
 use crate::dialer::{
     PodPort, Protocol, ServicePort, {self},
 };
@@ -36,21 +39,6 @@ use crate::dialer::{
 const OWN_PARTS: usize = 7;
 /// How long a target may take for its TLS handshake, as in Kubernetes.
 const HANDSHAKE_WAIT: Duration = Duration::from_secs(10);
-/// How long one end of a connection that has switched protocols may go on after the other end has
-/// closed its side.
-const HALF_WAIT: Duration = Duration::from_secs(10);
-/// Headers of one connection (RFC 9110, 7.6.1), beside those that `Connection` names.
-const HOP_BY_HOP: [&str; 8] = [
-    "connection",
-    "keep-alive",
-    "proxy-connection",
-    "proxy-authenticate",
-    "proxy-authorization",
-    "te",
-    "transfer-encoding",
-    "upgrade",
-];
-const FORWARDED_FOR: &str = "x-forwarded-for";
 /// Headers by which a target would let pages of other sites read the API server's responses.
 const CROSS_ORIGIN: [&str; 4] = [
     "access-control-allow-credentials",
@@ -104,7 +92,8 @@ pub fn respond<'a>(
 ) -> BoxFuture<'a, Result<Response<Body>, Status>> {
     Box::pin(async move {
         let (own, rest) = split(parts.uri.path());
-        let upgrade = upgrade_of(&parts.headers).zip(parts.extensions.get::<OnUpgrade>().cloned());
+        let upgrade =
+            requested_upgrade(&parts.headers).zip(parts.extensions.get::<OnUpgrade>().cloned());
         // After another method a browser would ask there with GET, and without the body.
         if rest.is_empty()
             && upgrade.is_none()
@@ -120,12 +109,14 @@ pub fn respond<'a>(
             upgrade.as_ref().map(|(protocol, _)| protocol),
             body,
         )?;
-        tell_client(request.headers_mut(), target.client);
+        if let Some(client) = target.client {
+            append_forwarded_for(request.headers_mut(), client);
+        }
         links::ask_for_plain_pages(request.headers_mut());
         let response = if target.https {
             send(secure(stream).await?, request).await?
         } else {
-            send(stream.compat(), request).await?
+            send(Box::new(stream.compat()), request).await?
         };
         let mut response = relay(
             plane,
@@ -133,7 +124,7 @@ pub fn respond<'a>(
             upgrade.map(|(_, client)| client),
             target.permit,
         )?;
-        let hosts = [&host, asked_host(parts).unwrap_or_default()];
+        let hosts = [&host, requested_host(parts).unwrap_or_default()];
         relocate(response.headers_mut(), own, &hosts);
         links::rewrite(response, |link| relocated(link, own, &hosts)).await
     })
@@ -161,7 +152,7 @@ pub(crate) fn relay(
     }
     let (mut head, body) = response.into_parts();
     head.version = Version::default();
-    drop_hop_by_hop(&mut head.headers);
+    remove_hop_by_hop(&mut head.headers);
     for name in CROSS_ORIGIN {
         head.headers.remove(name);
     }
@@ -193,46 +184,23 @@ fn with_slash(uri: &Uri) -> Response<Body> {
 }
 
 /// TLS with the target. Kubernetes connects to an address, so it tells no name.
-async fn secure(
-    stream: ByteStream,
-) -> Result<impl AsyncRead + AsyncWrite + Send + Unpin + 'static, Status> {
+async fn secure(stream: ByteStream) -> Result<Stream, Status> {
     let nameless = Ipv4Addr::UNSPECIFIED.to_string();
     let tls = TlsClient::unverified();
     match tokio::time::timeout(HANDSHAKE_WAIT, tls.connect(&nameless, stream.compat())).await {
-        Ok(secured) => secured.map_err(|why| unreachable(&why.to_string())),
+        Ok(Ok(secured)) => Ok(Box::new(secured)),
+        Ok(Err(why)) => Err(unreachable(&why.to_string())),
         Err(_) => Err(unreachable("net/http: TLS handshake timeout")),
     }
 }
 
 pub(crate) async fn send(
-    stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
+    stream: Stream,
     request: Request<Body>,
 ) -> Result<Response<Incoming>, Status> {
-    let failed = |error: hyper::Error| unreachable(&error.to_string());
-    let (mut sender, connection) = http1::handshake(TokioIo::new(stream))
+    send_once(stream, request.map(boxed))
         .await
-        .map_err(failed)?;
-    tokio::spawn(connection.with_upgrades());
-    sender.send_request(request).await.map_err(failed)
-}
-
-/// Copies between two connections after both have switched protocols. An end that does not close
-/// after the other one did would hold the connection for ever, so it has a limited time.
-pub(crate) async fn both_upgraded(one: OnUpgrade, other: OnUpgrade) {
-    let (Ok(one), Ok(other)) = (one.await, other.await) else {
-        return;
-    };
-    let (mut from_one, mut to_one) = split_stream(TokioIo::new(one));
-    let (mut from_other, mut to_other) = split_stream(TokioIo::new(other));
-    let mut there = std::pin::pin!(one_way(&mut from_one, &mut to_other));
-    let mut back = std::pin::pin!(one_way(&mut from_other, &mut to_one));
-    let rest = tokio::select! {
-        ended = &mut there => ended.map(|()| back as std::pin::Pin<&mut (dyn Future<Output = _> + Send)>),
-        ended = &mut back => ended.map(|()| there as _),
-    };
-    if let Ok(rest) = rest {
-        let _ = tokio::time::timeout(HALF_WAIT, rest).await;
-    }
+        .map_err(|error| unreachable(&error.to_string()))
 }
 
 async fn dial(plane: &Arc<DataPlane>, target: &Target) -> Result<(ByteStream, String), Status> {
@@ -320,30 +288,6 @@ fn default_port(https: bool) -> u16 {
     if https { 443 } else { 80 }
 }
 
-/// The host that the client asked for, as it names it.
-pub fn asked_host(parts: &Parts) -> Option<&str> {
-    let named = || {
-        parts
-            .headers
-            .get(header::HOST)
-            .and_then(|host| host.to_str().ok())
-    };
-    parts
-        .uri
-        .authority()
-        .map(http::uri::Authority::as_str)
-        .or_else(named)
-}
-
-/// The protocol that the request's `Upgrade` header asks for, if any.
-pub fn upgrade_of(headers: &HeaderMap) -> Option<HeaderValue> {
-    let connection = headers.get(header::CONNECTION)?.to_str().ok()?;
-    let asks = connection
-        .split(',')
-        .any(|token| token.trim().eq_ignore_ascii_case("upgrade"));
-    headers.get(header::UPGRADE).filter(|_| asks).cloned()
-}
-
 /// The request for the target, without the headers meant for the API server, above all the
 /// credentials.
 pub(crate) fn request(
@@ -367,7 +311,7 @@ pub(crate) fn request(
         .map_err(|_| Status::bad_request("the path is not valid"))?;
     let headers = request.headers_mut();
     headers.clone_from(&parts.headers);
-    drop_hop_by_hop(headers);
+    remove_hop_by_hop(headers);
     // Without this header hyper drops a GET's body of unknown length.
     if !has_length && !headers.contains_key(header::CONTENT_LENGTH) {
         headers.insert(
@@ -388,7 +332,8 @@ pub(crate) fn request(
     {
         headers.remove(name);
     }
-    if let Some(original) = asked_host(parts).and_then(|host| HeaderValue::from_str(host).ok()) {
+    if let Some(original) = requested_host(parts).and_then(|host| HeaderValue::from_str(host).ok())
+    {
         headers.insert("x-forwarded-host", original);
     }
     headers.insert("x-forwarded-proto", HeaderValue::from_static("https"));
@@ -399,67 +344,12 @@ pub(crate) fn request(
         .map_err(|_| Status::bad_request("the name is not a valid host name"))?;
     headers.insert(header::HOST, host);
     match protocol {
-        Some(protocol) => {
-            headers.insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
-            headers.insert(header::UPGRADE, protocol.clone());
-        }
+        Some(protocol) => set_upgrade(headers, protocol.clone()),
         // One request a connection.
         None => drop(headers.insert(header::CONNECTION, HeaderValue::from_static("close"))),
     }
     join_cookies(request.headers_mut());
     Ok(request)
-}
-
-/// Adds the client's address to those that the client names before it.
-pub(crate) fn tell_client(headers: &mut HeaderMap, client: Option<IpAddr>) {
-    let Some(client) = client else { return };
-    let named = headers
-        .get_all(FORWARDED_FOR)
-        .iter()
-        .filter_map(|value| value.to_str().ok().map(str::to_owned));
-    let all = named
-        .chain([client.to_string()])
-        .collect::<Vec<_>>()
-        .join(", ");
-    if let Ok(all) = HeaderValue::from_str(&all) {
-        headers.insert(FORWARDED_FOR, all);
-    }
-}
-
-/// HTTP/2 splits the cookies of a request into several fields, and HTTP/1.1 has one (RFC 9113,
-/// 8.2.3).
-pub(crate) fn join_cookies(headers: &mut HeaderMap) {
-    let cookies: Vec<&[u8]> = headers
-        .get_all(header::COOKIE)
-        .iter()
-        .map(HeaderValue::as_bytes)
-        .collect();
-    if cookies.len() > 1
-        && let Ok(joined) = HeaderValue::from_bytes(&cookies.join(&b"; "[..]))
-    {
-        headers.insert(header::COOKIE, joined);
-    }
-}
-
-/// Drops the headers that are of one connection.
-pub(crate) fn drop_hop_by_hop(headers: &mut HeaderMap) {
-    // Most messages have none, and each removal parses and hashes its name.
-    if !headers
-        .keys()
-        .any(|name| HOP_BY_HOP.contains(&name.as_str()))
-    {
-        return;
-    }
-    let named: Vec<HeaderName> = headers
-        .get_all(header::CONNECTION)
-        .iter()
-        .filter_map(|value| value.to_str().ok())
-        .flat_map(|value| value.split(','))
-        .filter_map(|name| name.trim().parse().ok())
-        .collect();
-    for name in named.iter().map(HeaderName::as_str).chain(HOP_BY_HOP) {
-        headers.remove(name);
-    }
 }
 
 /// A redirection within the target stays behind the proxy's path. `hosts` are the names that the

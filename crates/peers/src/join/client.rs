@@ -5,17 +5,17 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::body::Body;
 use coracle_credentials::identity::{Identity, certificate_in};
 use coracle_credentials::tls::{Authority, provider};
 use coracle_disk::{DataDirectory, Life};
+use coracle_http::body::full;
+use coracle_http::client::send_once;
 use coracle_replica::member_file::MemberFile;
 use coracle_replica::{Error, ErrorKind};
 use coracle_routes::Operation;
 use coracle_routes::table::{GetCa, Join};
 use http::{Request, header};
 use http_body_util::{BodyExt as _, Limited};
-use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 use tokio::net::TcpStream;
@@ -191,16 +191,13 @@ async fn ask<O: Operation<Parameters = ()>>(
         .map_err(|_| unreachable(&"no answer in time"))?
         .map_err(|error| unreachable(&error))?;
     let asking = async {
-        let (mut sender, connection) =
-            hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
-        tokio::spawn(connection);
-        let mut request = Request::new(Body::from(body));
+        let mut request = Request::new(full(body.into()));
         *request.method_mut() = O::ROUTE.method.clone();
         *request.uri_mut() = operation.target(&()).parse().unwrap_or_default();
         request
             .headers_mut()
             .insert(header::HOST, header::HeaderValue::from_static(NAME));
-        sender.send_request(request).await
+        send_once(Box::new(stream), request).await
     };
     let response = timeout(ANSWER_WAIT, asking)
         .await

@@ -12,6 +12,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
+use coracle_http::body::WakeOnEnd;
 use coracle_runtime::HttpBody;
 use http::{Method, Request, Response, StatusCode, Version};
 use http_body::{Body, Frame, SizeHint};
@@ -124,8 +125,7 @@ impl Exchange {
         );
         self.answered = self.head || bodyless || response.body().is_end_stream();
         response.map(|body| Answered {
-            body,
-            waited: false,
+            body: WakeOnEnd::new(body),
             exchange: self,
         })
     }
@@ -270,9 +270,7 @@ async fn discard(mut body: Source) -> bool {
 /// The body of a response.
 #[derive(Debug)]
 pub(crate) struct Answered {
-    body: WasiBody,
-    /// The reader has had to wait for the body.
-    waited: bool,
+    body: WakeOnEnd<WasiBody>,
     exchange: Exchange,
 }
 
@@ -284,20 +282,12 @@ impl Body for Answered {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Self::Data>, Self::Error>>> {
-        let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(cx) else {
-            self.waited = true;
-            return Poll::Pending;
-        };
+        let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
         let is_over = match &frame {
             Some(frame) => frame.is_ok() && self.body.is_end_stream(),
             None => true,
         };
         self.exchange.answered |= is_over;
-        // hyper (1.13) asks a body that it waits for once more, and may then have read the next
-        // request and wait for another one.
-        if is_over && self.waited {
-            cx.waker().wake_by_ref();
-        }
         Poll::Ready(frame)
     }
 

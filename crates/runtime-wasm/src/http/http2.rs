@@ -7,7 +7,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
+use http::{Response, StatusCode};
 use http_body::{Body, Frame, SizeHint};
 use hyper::server::conn::http2::Builder;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
@@ -48,21 +48,6 @@ pub(crate) fn rewound(
 ) -> TokioIo<impl AsyncRead + AsyncWrite + Unpin> {
     let (from, to) = tokio::io::split(stream);
     TokioIo::new(tokio::io::join(Cursor::new(read).chain(from), to))
-}
-
-/// HTTP/2 splits a request's cookies into several fields, and a handler expects one (RFC 9113,
-/// 8.2.3).
-pub(crate) fn join_cookies(headers: &mut HeaderMap) {
-    let cookies: Vec<&[u8]> = headers
-        .get_all(header::COOKIE)
-        .iter()
-        .map(HeaderValue::as_bytes)
-        .collect();
-    if cookies.len() > 1
-        && let Ok(joined) = HeaderValue::from_bytes(&cookies.join(&b"; "[..]))
-    {
-        headers.insert(header::COOKIE, joined);
-    }
 }
 
 /// The body of a response that may leave over HTTP/2. It keeps the request's permit.

@@ -13,6 +13,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use coracle_http::headers::join_cookies;
 use coracle_runtime::{ByteStream, Exit, HttpBody, OpenPort, Responder, Serving, Unserved};
 use coracle_sandbox::clients::Clients;
 use http::{Request, Response, StatusCode};
@@ -345,7 +346,7 @@ impl Service {
             async move {
                 let is_head = request.method() == http::Method::HEAD;
                 let permit = Arc::clone(&service.streams).try_acquire_owned().ok();
-                http2::join_cookies(request.headers_mut());
+                join_cookies(request.headers_mut());
                 let response = match permit {
                     Some(_) => service.respond(request.map(Asked::of_stream), from).await,
                     None => plain(

@@ -12,7 +12,7 @@ use coracle_api::{Reason, Request, Status, UserInfo};
 use coracle_apiserver::TunnelSpec;
 use coracle_apiserver::rbac::check_request;
 use coracle_engine::MemberRecord;
-use coracle_network::tunnel::proxy::asked_host;
+use coracle_http::headers::requested_host;
 use coracle_routes::types::{
     ConnectionCount, ConnectionList, LinkRequest, Links, NewSession, SessionRequest, Workload,
 };
@@ -72,7 +72,9 @@ pub(super) fn authenticate(
 /// scripts cannot change them.
 fn check_origin(parts: &Parts) -> Result<(), Status> {
     let is_own = match parts.headers.get(ORIGIN) {
-        Some(origin) => asked_host(parts).is_some_and(|host| *origin == format!("https://{host}")),
+        Some(origin) => {
+            requested_host(parts).is_some_and(|host| *origin == format!("https://{host}"))
+        }
         // Browsers leave the header out of plain reads only.
         None => parts.method == Method::GET && !parts.headers.contains_key(UPGRADE),
     };
@@ -219,7 +221,7 @@ pub(super) fn link(
     let own = MemberRecord::all(&server.replica.view())
         .into_iter()
         .find(|member| member.name == server.api.data_plane.node);
-    let asked = asked_host(parts);
+    let asked = requested_host(parts);
     let others = own
         .iter()
         .flat_map(|own| &own.addresses)

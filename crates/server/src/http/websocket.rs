@@ -5,7 +5,7 @@ use axum::extract::{FromRequestParts as _, WebSocketUpgrade};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use coracle_api::{Reason, Status};
-use coracle_network::tunnel::proxy::upgrade_of;
+use coracle_http::headers::requested_upgrade;
 use http::header::SEC_WEBSOCKET_PROTOCOL;
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue};
@@ -14,7 +14,7 @@ use http::{HeaderMap, HeaderValue};
 pub const TOKEN: &str = "base64url.bearer.authorization.k8s.io.";
 
 fn is_asked(headers: &HeaderMap) -> bool {
-    upgrade_of(headers)
+    requested_upgrade(headers)
         .is_some_and(|protocol| protocol.as_bytes().eq_ignore_ascii_case(b"websocket"))
 }
 

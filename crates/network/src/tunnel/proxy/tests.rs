@@ -5,10 +5,13 @@ use std::convert::Infallible;
 use coracle_api::Uid;
 use coracle_runtime::{Connecting, Opening, Runtime, RuntimeCommand, SessionSpec, StreamSpec};
 use http_body_util::BodyExt as _;
+use hyper::client::conn::http1;
 use hyper::service::service_fn;
+use hyper_util::rt::TokioIo;
 use rustls::ServerConfig;
 use rustls::pki_types::PrivateKeyDer;
 use serde_json::json;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio_rustls::TlsAcceptor;
 
@@ -295,7 +298,7 @@ fn the_target_hears_the_client_after_those_that_the_client_names_and_all_cookies
         Body::empty(),
     )
     .unwrap();
-    tell_client(request.headers_mut(), Some([192, 0, 2, 7].into()));
+    append_forwarded_for(request.headers_mut(), [192, 0, 2, 7].into());
     assert_eq!(request.headers()["x-forwarded-for"], "127.0.0.1, 192.0.2.7");
     let cookies: Vec<_> = request.headers().get_all("cookie").iter().collect();
     assert_eq!(cookies, ["a=1; b=2"]);

@@ -6,11 +6,12 @@ use std::path::{Path, PathBuf};
 
 use bollard::errors::Error;
 use bytes::{Bytes, BytesMut};
+use coracle_http::body;
+use coracle_http::client::send_once;
 use futures_util::{Stream, stream};
-use http_body_util::{BodyExt as _, Empty};
+use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use hyper::{Request, StatusCode};
-use hyper_util::rt::TokioIo;
 use tokio::net::UnixStream;
 
 /// The size at which Docker splits lines, in bytes.
@@ -69,14 +70,11 @@ async fn next(mut state: State) -> Result<Option<(Bytes, State)>, Error> {
 }
 
 async fn ask(socket: &Path, path: String) -> Result<Incoming, Error> {
-    let stream = TokioIo::new(UnixStream::connect(socket).await?);
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await?;
-    // It ends with the answer, or with the answer's reader.
-    tokio::spawn(connection);
+    let stream = UnixStream::connect(socket).await?;
     let request = Request::get(path)
         .header(hyper::header::HOST, "docker")
-        .body(Empty::<Bytes>::new())?;
-    let response = sender.send_request(request).await?;
+        .body(body::empty())?;
+    let response = send_once(Box::new(stream), request).await?;
     match response.status() {
         StatusCode::OK => Ok(response.into_body()),
         status => {

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_api::Uid;
+use coracle_http::headers::has_grpc_content_type;
 use coracle_runtime::{Destination, HttpConnectError, HttpConnection, OpenError, RuntimeHost};
 use futures_util::future::BoxFuture;
 use http::uri::Scheme;
@@ -176,12 +177,7 @@ impl HttpClient {
     }
 
     fn request(&self, request: Request<WasiBody>) -> legacy::ResponseFuture {
-        let content_type = request
-            .headers()
-            .get(header::CONTENT_TYPE)
-            .and_then(|value| value.to_str().ok());
-        let is_grpc =
-            content_type.and_then(|text| text.split(['+', ';']).next()) == Some("application/grpc");
+        let is_grpc = has_grpc_content_type(request.headers());
         let mut pool = self.pool();
         // A dropped pool closes its idle connections at once, and the others after their responses.
         pool.take_if(|pool| Arc::strong_count(&pool.connections) > KEPT_MAX);

@@ -1,24 +1,51 @@
-//! Bodies that wake their connection when they end.
-//!
-//! hyper 1.13 polls a pending body once more before it sleeps. If the body ends just then, hyper
-//! may already have read the peer's next bytes. Nothing would wake the connection until the peer
-//! gives up, so the body's end wakes it.
+//! The bodies of requests and responses.
 
+use std::error::Error;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
+use bytes::Bytes;
 use http_body::{Body, Frame, SizeHint};
+use http_body_util::{BodyExt as _, Empty, Full};
 
-/// A body whose end wakes the connection that sends it.
+/// The error of a [`BoxBody`].
+pub type BoxError = Box<dyn Error + Send + Sync>;
+
+/// A streamed body of any type, with its trailers.
+pub type BoxBody = Pin<Box<dyn Body<Data = Bytes, Error = BoxError> + Send>>;
+
+/// Erases the type of a body.
+pub fn boxed<B>(body: B) -> BoxBody
+where
+    B: Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static,
+{
+    Box::pin(body.map_err(Into::into))
+}
+
+/// A body without bytes.
+pub fn empty() -> BoxBody {
+    boxed(Empty::new())
+}
+
+/// A body whose bytes are all in memory.
+pub fn full(bytes: Bytes) -> BoxBody {
+    boxed(Full::new(bytes))
+}
+
+/// A body that wakes its connection when it ends.
+///
+/// hyper 1.13 polls a pending body once more before it sleeps. If the body ends just then, hyper
+/// may already have read the peer's next bytes. Without this wake-up the connection would sleep
+/// until the peer gives up.
 #[derive(Debug)]
-pub struct Ending<B> {
+pub struct WakeOnEnd<B> {
     body: B,
-    /// Whether the connection has waited for it.
+    /// Whether the body has ever been pending.
     waited: bool,
 }
 
-impl<B> Ending<B> {
-    /// The body, which wakes its connection at its end.
+impl<B> WakeOnEnd<B> {
+    /// Wraps a body that an HTTP/1.1 connection will send.
     pub fn new(body: B) -> Self {
         Self {
             body,
@@ -27,7 +54,7 @@ impl<B> Ending<B> {
     }
 }
 
-impl<B: Body + Unpin> Body for Ending<B> {
+impl<B: Body + Unpin> Body for WakeOnEnd<B> {
     type Data = B::Data;
     type Error = B::Error;
 
@@ -61,8 +88,8 @@ mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
     use std::task::{Wake, Waker};
 
-    use bytes::Bytes;
     use futures_util::stream;
+    use http_body_util::StreamBody;
 
     use super::*;
 
@@ -80,9 +107,10 @@ mod tests {
         let woken = Arc::<Woken>::default();
         let waker = Waker::from(Arc::clone(&woken));
         let mut cx = Context::from_waker(&waker);
-        let (pieces, mut received) = tokio::sync::mpsc::unbounded_channel::<io::Result<Bytes>>();
+        let (pieces, mut received) =
+            tokio::sync::mpsc::unbounded_channel::<io::Result<Frame<Bytes>>>();
         let pieces_received = stream::poll_fn(move |cx| received.poll_recv(cx));
-        let mut body = Ending::new(axum::body::Body::from_stream(pieces_received));
+        let mut body = WakeOnEnd::new(StreamBody::new(pieces_received));
         assert!(Pin::new(&mut body).poll_frame(&mut cx).is_pending());
         drop(pieces);
         let before = woken.0.load(Ordering::Relaxed);
@@ -91,9 +119,8 @@ mod tests {
             Poll::Ready(None)
         ));
         assert_eq!(woken.0.load(Ordering::Relaxed), before + 1);
-        let mut at_once = Ending::new(axum::body::Body::from_stream(stream::empty::<
-            io::Result<Bytes>,
-        >()));
+        let mut at_once =
+            WakeOnEnd::new(StreamBody::new(stream::empty::<io::Result<Frame<Bytes>>>()));
         assert!(matches!(
             Pin::new(&mut at_once).poll_frame(&mut cx),
             Poll::Ready(None)

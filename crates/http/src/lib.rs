@@ -1,0 +1,11 @@
+//! The parts of HTTP that Coracle's clients, proxies and servers share.
+//!
+//! - [`client`] starts HTTP/1.1 or HTTP/2 on an open stream.
+//! - [`headers`] has the rules about headers: hop-by-hop headers, cookies, upgrades, gRPC.
+//! - [`body`] has the boxed body of requests, and a workaround for hyper that streamed bodies need.
+//!
+//! The crate opens no connections and knows nothing about TLS or Kubernetes.
+
+pub mod body;
+pub mod client;
+pub mod headers;
