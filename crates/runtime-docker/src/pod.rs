@@ -697,38 +697,6 @@ pub(crate) async fn make(
     Ok(docker.create_container(Some(options), body).await?.id)
 }
 
-/// Answers a command about a pod that is not there.
-pub(crate) fn absent(command: RuntimeCommand) -> Option<RuntimeEvent> {
-    let missing = || "the pod has no sandbox".to_owned();
-    Some(match command {
-        RuntimeCommand::WriteVolume { pod, volume, .. } => RuntimeEvent::VolumeWritten {
-            pod,
-            volume,
-            result: Err(missing()),
-        },
-        RuntimeCommand::CreateContainer(spec) => RuntimeEvent::ContainerCreated {
-            id: spec.id,
-            result: Err(no_create(missing())),
-        },
-        RuntimeCommand::StartContainer(id) => RuntimeEvent::ContainerStarted {
-            id,
-            result: Err(ContainerError::Run(missing())),
-        },
-        RuntimeCommand::StopContainer(id) | RuntimeCommand::KillContainer(id) => {
-            RuntimeEvent::ContainerExited {
-                id,
-                exit: lost(UNKNOWN),
-            }
-        }
-        RuntimeCommand::ResizeContainer(id, _) => RuntimeEvent::ContainerResized {
-            id,
-            result: Err(missing()),
-        },
-        RuntimeCommand::RemoveContainer(id) => RuntimeEvent::ContainerRemoved { id },
-        _ => return None,
-    })
-}
-
 /// Work on files, off the threads that answer.
 pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, String> + Send + 'static,

@@ -20,6 +20,7 @@ use coracle_runtime::{
     OpenError, Opening, ProbeAction, ProbeResult, PullId, PullPolicy, Runtime, RuntimeCommand,
     RuntimeEvent, RuntimeHost, RuntimeKind, SessionSpec, StorageUse, StreamSpec,
 };
+use coracle_sandbox::absent::absent;
 use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::BoxStream;
 use tokio::net::TcpStream;
@@ -279,7 +280,7 @@ impl DockerRuntime {
             }
             Entry::Vacant(_) => {
                 drop(pods);
-                if let Some(answer) = pod::absent(command) {
+                if let Some(answer) = absent(command) {
                     self.shared.tell(answer);
                 }
             }

@@ -8,13 +8,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use coracle_api::Uid;
 use coracle_runtime::{ContainerError, ContainerId, Exit, RuntimeEvent, RuntimeHost};
+use coracle_sandbox::pod_files::one_component;
 use tokio::sync::watch;
 
 use crate::engine::Engine;
 use crate::images::Fetched;
 use crate::inside::PodNetwork;
 use crate::options::DockerOptions;
-use crate::volume::{Backing, PodDir, one_component};
+use crate::volume::{Backing, PodDir};
 
 /// A container's state.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -11,13 +11,11 @@
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::fs;
-use std::io::{
-    Read as _, Write as _, {self},
-};
+use std::io::{self, Write as _};
 use std::os::unix::fs::{
     DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, symlink,
 };
-use std::path::{Component, Path, PathBuf};
+use std::path::{Path, PathBuf};
 
 pub(crate) mod image;
 pub(crate) mod pins;
@@ -27,11 +25,12 @@ use coracle_runtime::{
     ContainerError, ContainerSpec, FsGroupChangePolicy, Mount, Propagation, Sandbox, StorageUse,
     VolumeFile, VolumeSource,
 };
+use coracle_sandbox::pod_files::{
+    FileKind, HostPathType, container_dir, one_component, read_termination_message, relative,
+};
 use coracle_sandbox::usage::measure_volumes;
 use pins::Pins;
 
-/// The most of a termination message that is read: Kubernetes' own bound.
-const TERMINATION_MESSAGE_MAX: u64 = 4_096;
 /// The link through which given files are seen, and the temporary name of its replacement.
 const DATA: &str = "..data";
 const DATA_NEXT: &str = "..data_next";
@@ -186,7 +185,7 @@ impl PodDir {
             }
             VolumeSource::Image { .. } => Err("an image volume takes Docker Engine".into()),
             VolumeSource::Files(files) => {
-                replace_files(&folder, files, group)?;
+                project_files(&folder, files, group)?;
                 Ok(Backing::Given(folder))
             }
             VolumeSource::HostPath {
@@ -241,17 +240,9 @@ impl PodDir {
         Ok(mounted)
     }
 
-    fn container(&self, spec_container: &str, instance: u32) -> Result<PathBuf, String> {
-        let name = one_component(spec_container)?;
-        Ok(self
-            .0
-            .join("containers")
-            .join(format!("{}-{instance}", name.display())))
-    }
-
     /// Makes the empty file for an instance's termination message, and returns its path.
     fn create_termination_message(&self, spec: &ContainerSpec) -> Result<PathBuf, String> {
-        let directory = self.container(&spec.id.container, spec.id.instance)?;
+        let directory = container_dir(&self.0, &spec.id.container, spec.id.instance)?;
         private_dir(&directory).map_err(at("make", &directory))?;
         let message = directory.join("termination-message");
         fs::write(&message, b"").map_err(at("write", &message))?;
@@ -263,22 +254,15 @@ impl PodDir {
 
     /// An instance's termination message.
     pub(crate) fn termination_message(&self, container: &str, instance: u32) -> Option<String> {
-        let path = self
-            .container(container, instance)
+        let path = container_dir(&self.0, container, instance)
             .ok()?
             .join("termination-message");
-        let mut bytes = Vec::new();
-        fs::File::open(path)
-            .ok()?
-            .take(TERMINATION_MESSAGE_MAX)
-            .read_to_end(&mut bytes)
-            .ok()?;
-        (!bytes.is_empty()).then(|| String::from_utf8_lossy(&bytes).into_owned())
+        read_termination_message(fs::File::open(path).ok()?)
     }
 
     /// Removes an instance's own files.
     pub(crate) fn remove_container(&self, container: &str, instance: u32) {
-        if let Ok(path) = self.container(container, instance)
+        if let Ok(path) = container_dir(&self.0, container, instance)
             && let Err(error) = fs::remove_dir_all(&path)
             && error.kind() != io::ErrorKind::NotFound
         {
@@ -408,44 +392,36 @@ fn given_file(volume: &Path, sub_path: &str) -> Result<PathBuf, String> {
 fn host_path(path: &Path, expects: &str) -> Result<(), String> {
     use std::os::unix::fs::FileTypeExt as _;
 
-    let shown = path.display();
-    let kind = || fs::metadata(path).map(|found| found.file_type()).ok();
-    let check = |is: bool, what: &str| {
-        if is {
-            Ok(())
-        } else {
-            Err(format!(
-                "hostPath type check failed: {shown} is not a {what}"
-            ))
-        }
+    let wanted = HostPathType::parse(expects).unwrap_or(HostPathType::UNSET);
+    let found = fs::metadata(path).map(|found| found.file_type()).ok();
+    // Docker mounts only paths that exist.
+    match wanted.creates.filter(|_| found.is_none()) {
+        Some(FileKind::File) => return fs::write(path, b"").map_err(at("make", path)),
+        Some(_) => return fs::create_dir_all(path).map_err(at("make", path)),
+        None => {}
+    }
+    let Some(required) = wanted.requires else {
+        return Ok(());
     };
-    match expects {
-        "DirectoryOrCreate" if kind().is_none() => {
-            fs::create_dir_all(path).map_err(at("make", path))
-        }
-        "FileOrCreate" if kind().is_none() => fs::write(path, b"").map_err(at("make", path)),
-        "Directory" | "DirectoryOrCreate" => {
-            check(kind().is_some_and(|kind| kind.is_dir()), "directory")
-        }
-        "File" | "FileOrCreate" => check(kind().is_some_and(|kind| kind.is_file()), "file"),
-        "Socket" => check(kind().is_some_and(|kind| kind.is_socket()), "socket file"),
-        "CharDevice" => check(
-            kind().is_some_and(|kind| kind.is_char_device()),
-            "character device",
-        ),
-        "BlockDevice" => check(
-            kind().is_some_and(|kind| kind.is_block_device()),
-            "block device",
-        ),
-        // Docker mounts only existing paths; engines without Kubernetes make a folder, and so do
-        // kubelets.
-        _ if kind().is_none() => fs::create_dir_all(path).map_err(at("make", path)),
-        _ => Ok(()),
+    let is_as_required = found.is_some_and(|found| match required {
+        FileKind::Directory => found.is_dir(),
+        FileKind::File => found.is_file(),
+        FileKind::Socket => found.is_socket(),
+        FileKind::CharDevice => found.is_char_device(),
+        FileKind::BlockDevice => found.is_block_device(),
+    });
+    if is_as_required {
+        Ok(())
+    } else {
+        Err(required.mismatch(path))
     }
 }
 
 /// Puts exactly these files into a volume, atomically for readers.
-fn replace_files(folder: &Path, files: &[VolumeFile], group: Option<u32>) -> Result<(), String> {
+///
+/// The volumes of `coracle_sandbox` replace each file in place instead: they also run on Windows,
+/// where creating a link needs a privilege.
+fn project_files(folder: &Path, files: &[VolumeFile], group: Option<u32>) -> Result<(), String> {
     fs::create_dir_all(folder).map_err(at("make", folder))?;
     own(folder, group, 0o755)?;
     let current = fs::read_link(folder.join(DATA)).ok();
@@ -656,28 +632,6 @@ fn at(what: &str, path: &Path) -> impl FnOnce(io::Error) -> String + use<> {
 
 fn same_path(one: &str, other: &str) -> bool {
     one.trim_end_matches('/') == other.trim_end_matches('/')
-}
-
-/// A name that is one part of a path.
-pub(crate) fn one_component(name: &str) -> Result<&Path, String> {
-    let path = relative(name)?;
-    if path.components().count() == 1 {
-        Ok(path)
-    } else {
-        Err(format!("{name:?} is not a valid name"))
-    }
-}
-
-/// A path without a root and without `..`.
-fn relative(path: &str) -> Result<&Path, String> {
-    let inside = Path::new(path)
-        .components()
-        .all(|part| matches!(part, Component::Normal(_)));
-    if inside && !path.is_empty() {
-        Ok(Path::new(path))
-    } else {
-        Err(format!("{path:?} is not a path inside a volume"))
-    }
 }
 
 #[cfg(test)]

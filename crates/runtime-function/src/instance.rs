@@ -9,8 +9,9 @@ use std::time::{Duration, Instant};
 
 use coracle_runtime::{ContainerSpec, Exit, LogStream, RuntimeEvent, RuntimeHost, Sandbox, Usage};
 use coracle_sandbox::invocation;
+use coracle_sandbox::pod_files::TERMINATION_MESSAGE_MAX;
 use coracle_sandbox::volume::{
-    Prepared, TERMINATION_MESSAGE_MAX, {self},
+    Prepared, {self},
 };
 use futures_util::future::BoxFuture;
 use tokio::runtime::Handle;

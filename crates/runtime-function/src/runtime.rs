@@ -17,6 +17,7 @@ use coracle_runtime::{
 };
 use coracle_sandbox::absent::{absent, absent_exit};
 use coracle_sandbox::invocation::working_dir;
+use coracle_sandbox::pod_files::one_component;
 use coracle_sandbox::usage::measure_claims;
 use coracle_sandbox::volume::{
     NodeFiles, PodDir, {self},
@@ -173,9 +174,7 @@ impl FunctionRuntime {
     }
 
     fn dir(&self, pod: &Uid) -> Result<PodDir, String> {
-        Ok(PodDir(
-            self.pods_dir.join(volume::one_component(pod.as_str())?),
-        ))
+        Ok(PodDir(self.pods_dir.join(one_component(pod.as_str())?)))
     }
 
     fn tell(&self, event: RuntimeEvent) {

@@ -12,6 +12,7 @@ use coracle_runtime::{
     ContainerError, ContainerId, ContainerSpec, Login, PullPolicy, RuntimeCommand, RuntimeEvent,
     Sandbox, VolumeSource, canonical_image_name,
 };
+use coracle_sandbox::pod_files::one_component;
 use coracle_sandbox::usage::PodUsage;
 
 use crate::absent::absent_exit;
@@ -30,7 +31,7 @@ use crate::volume::{NodeFiles, PodDir, Prepared};
 use crate::wasi::environment::Surroundings;
 use crate::wasi::missing;
 use crate::wasi::stdio::Outputs;
-use crate::{container, open_files, volume};
+use crate::{container, open_files};
 
 /// Why there is no other pod where each would hold a file that the node needs for itself.
 const NO_FILES: &str = "the node has as many files open as it may but for those that it keeps for itself; \
@@ -111,9 +112,7 @@ impl PodWorker {
 
     fn dir(&self) -> Result<PodDir, String> {
         Ok(PodDir(
-            self.shared
-                .pods_dir
-                .join(volume::one_component(self.uid.as_str())?),
+            self.shared.pods_dir.join(one_component(self.uid.as_str())?),
         ))
     }
 
@@ -541,7 +540,7 @@ async fn pull_volume(
     let fetcher = fetcher.ok_or(
         "an image volume of a WebAssembly pod takes a registry and a pull policy other than Never",
     )?;
-    let folder = dir.given().join(volume::one_component(&volume)?);
+    let folder = dir.given().join(one_component(&volume)?);
     if tokio::fs::try_exists(&folder).await.unwrap_or(false) {
         return Ok(());
     }

@@ -10,12 +10,9 @@ mod mounts;
 mod root;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
-use std::io::{
-    Read, {self},
-};
-use std::path::{Component, Path, PathBuf};
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, Weak};
+use std::{fs, io};
 
 use cap_std::ambient_authority;
 use cap_std::fs::{Dir, OpenOptions};
@@ -30,10 +27,10 @@ pub(crate) use self::mounts::{Identity, expect, identity, links};
 use self::root::Root;
 use crate::invocation::absolute;
 use crate::open_files::{OpenFiles, Permit};
+use crate::pod_files::{
+    FileKind, HostPathType, container_dir, one_component, read_termination_message, relative,
+};
 use crate::usage::{Meter, PodUsage, measure_volumes};
-
-/// The most of a termination message that is read: Kubernetes' own bound.
-pub const TERMINATION_MESSAGE_MAX: u64 = 4_096;
 
 /// The folder of a pod.
 #[derive(Clone, Debug)]
@@ -208,14 +205,6 @@ impl PodDir {
         self.0.join("files")
     }
 
-    fn container(&self, spec: &ContainerSpec, instance: u32) -> Result<PathBuf, String> {
-        let name = one_component(&spec.id.container)?;
-        Ok(self
-            .0
-            .join("containers")
-            .join(format!("{}-{instance}", name.display())))
-    }
-
     /// Finds or makes everything that a container mounts. Its root starts empty.
     pub fn prepare(
         &self,
@@ -265,11 +254,15 @@ impl PodDir {
 
     /// Makes an empty directory for a container's instance, in the place of the last one.
     fn renew_container(&self, spec: &ContainerSpec) -> Result<PathBuf, String> {
-        let own = self.container(spec, spec.id.instance)?;
+        let own = container_dir(&self.0, &spec.id.container, spec.id.instance)?;
         // After a restart of the node, the same instance's folder may exist, with a guest's links
         // in it.
         for old in [
-            &self.container(spec, spec.id.instance.wrapping_sub(1))?,
+            &container_dir(
+                &self.0,
+                &spec.id.container,
+                spec.id.instance.wrapping_sub(1),
+            )?,
             &own,
         ] {
             folders::remove_dir(old)
@@ -573,11 +566,7 @@ pub fn termination_message(file: &PlacedFile) -> Option<String> {
         .locate(&file.path, Access::NoFollow)
         .and_then(|found| found.open_file())
         .ok()?;
-    let mut bytes = Vec::new();
-    file.take(TERMINATION_MESSAGE_MAX)
-        .read_to_end(&mut bytes)
-        .ok()?;
-    (!bytes.is_empty()).then(|| String::from_utf8_lossy(&bytes).into_owned())
+    read_termination_message(file)
 }
 
 /// Writes each file whole or not at all, then removes those that are not among them. The folder
@@ -635,67 +624,44 @@ fn remove_unwanted(dir: &Path, wanted: &BTreeSet<PathBuf>) -> io::Result<()> {
 /// it with the pod.
 fn host_path(path: &Path, expects: &str, protected: &[PathBuf]) -> Result<(), String> {
     let shown = path.display();
-    let (is_folder, creates) = match expects {
-        "" => (None, true),
-        "Directory" | "DirectoryOrCreate" => (Some(true), expects.ends_with("OrCreate")),
-        "File" | "FileOrCreate" => (Some(false), expects.ends_with("OrCreate")),
-        _ => {
-            return Err(format!(
-                "hostPath of type {expects}: WebAssembly sees only files and folders, not {shown}"
-            ));
-        }
+    let is_supported = |wanted: &HostPathType| {
+        matches!(
+            wanted.requires,
+            None | Some(FileKind::Directory | FileKind::File)
+        )
+    };
+    let Some(wanted) = HostPathType::parse(expects).filter(is_supported) else {
+        return Err(format!(
+            "hostPath of type {expects}: WebAssembly sees only files and folders, not {shown}"
+        ));
     };
     let mut mounts = Mounts::default();
     mounts.protect(protected);
     let look = |access| mounts.resolve_host_path(path, access);
-    let found = match look(Access::Follow).and_then(|found| found.metadata()) {
-        Err(error)
-            if error.kind() == io::ErrorKind::NotFound && creates && is_folder == Some(false) =>
-        {
-            look(Access::Follow).and_then(|at| {
+    let mismatch = || {
+        wanted
+            .requires
+            .unwrap_or(FileKind::Directory)
+            .mismatch(path)
+    };
+    let mut found = look(Access::Follow).and_then(|found| found.metadata());
+    let is_missing = |error: &io::Error| error.kind() == io::ErrorKind::NotFound;
+    if found.as_ref().is_err_and(is_missing) {
+        found = match wanted.creates {
+            Some(FileKind::File) => look(Access::Follow).and_then(|at| {
                 at.dir
                     .open_with(at.name, OpenOptions::new().write(true).create_new(true))?
                     .metadata()
-            })
-        }
-        Err(error) if error.kind() == io::ErrorKind::NotFound && creates => {
-            look(Access::CreateFolders).and_then(|made| made.metadata())
-        }
-        found => found,
-    };
-    match (found, is_folder) {
-        (Ok(found), Some(true) | None) if found.is_dir() => Ok(()),
-        (Ok(found), Some(false) | None) if found.is_file() => Ok(()),
-        (Err(error), _) if creates || error.kind() != io::ErrorKind::NotFound => {
-            Err(format!("hostPath {shown}: {error}"))
-        }
-        (_, Some(false)) => Err(format!("hostPath type check failed: {shown} is not a file")),
-        _ => Err(format!(
-            "hostPath type check failed: {shown} is not a directory"
-        )),
+            }),
+            Some(_) => look(Access::CreateFolders).and_then(|made| made.metadata()),
+            None => return Err(mismatch()),
+        };
     }
-}
-
-/// A name that is one part of a path.
-pub fn one_component(name: &str) -> Result<&Path, String> {
-    let path = relative(name)?;
-    if path.components().count() == 1 {
-        Ok(path)
-    } else {
-        Err(format!("{name:?} is not a valid name"))
-    }
-}
-
-/// A path without a root and without `..`.
-fn relative(path: &str) -> Result<&Path, String> {
-    names::check(path).map_err(|error| error.to_string())?;
-    let inside = Path::new(path)
-        .components()
-        .all(|part| matches!(part, Component::Normal(_)));
-    if inside && !path.is_empty() {
-        Ok(Path::new(path))
-    } else {
-        Err(format!("{path:?} is not a path inside a volume"))
+    let found = found.map_err(|error| format!("hostPath {shown}: {error}"))?;
+    match wanted.requires {
+        Some(FileKind::Directory) | None if found.is_dir() => Ok(()),
+        Some(FileKind::File) | None if found.is_file() => Ok(()),
+        _ => Err(mismatch()),
     }
 }
 

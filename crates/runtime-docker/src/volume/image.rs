@@ -12,10 +12,11 @@ use bollard::models::ContainerCreateBody;
 use cap_std::fs::Dir;
 use coracle_api::Uid;
 use coracle_runtime::{Login, PullPolicy};
+use coracle_sandbox::pod_files::one_component;
 use futures_util::StreamExt as _;
 use tokio::io::AsyncWriteExt as _;
 
-use super::{Backing, at, one_component};
+use super::{Backing, at};
 use crate::engine::sentence;
 use crate::shared::Shared;
 use crate::{images, labels, machine, pod, watch};

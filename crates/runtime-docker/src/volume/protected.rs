@@ -8,8 +8,9 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use coracle_runtime::{ContainerError, ContainerSpec, Propagation};
+use coracle_sandbox::pod_files::relative;
 
-use super::{Backing, Mounted, relative};
+use super::{Backing, Mounted};
 
 /// Each process has a folder here, with a link to its view of the node's files.
 const PROC: &str = "/proc";

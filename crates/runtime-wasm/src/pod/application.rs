@@ -12,6 +12,7 @@ use std::sync::{Arc, OnceLock};
 use coracle_disk::folders;
 use coracle_images::{Image, content_name};
 use coracle_runtime::{ContainerSpec, RuntimeEvent, Sandbox};
+use coracle_sandbox::pod_files::one_component;
 
 use super::{PodWorker, blocking, chosen_program};
 use crate::compiler::program::Program;
@@ -24,7 +25,7 @@ use crate::http::application::{Application, ApplicationSource, Component};
 use crate::http::membership::{Membership, Routing};
 use crate::invocation::environment;
 use crate::shared::Shared;
-use crate::volume::{Access, Mounts, PodDir, Preopen, Prepared, one_component};
+use crate::volume::{Access, Mounts, PodDir, Preopen, Prepared};
 use crate::wasi::environment::Surroundings;
 use crate::wasi::stdio::Outputs;
 

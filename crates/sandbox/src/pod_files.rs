@@ -1,0 +1,144 @@
+//! The rules about a pod's files that every runtime follows: valid names, the directory of a
+//! container, the types of `hostPath` volumes, and the termination message.
+//!
+//! How a runtime reaches the files is its own business, because the threats differ. Guests inside
+//! this process go through open directories ([`crate::volume`]), and Docker mounts paths.
+
+use std::fmt;
+use std::io::Read;
+use std::path::{Component, Path, PathBuf};
+
+use coracle_os::names;
+
+/// The most bytes of a termination message that are read, as in Kubernetes.
+pub const TERMINATION_MESSAGE_MAX: u64 = 4_096;
+
+/// Checks that a path from a manifest stays inside the directory that it is joined to.
+///
+/// # Errors
+///
+/// When the path is empty, absolute, has `..`, or has a name that this system treats specially.
+pub fn relative(path: &str) -> Result<&Path, String> {
+    names::check(path).map_err(|error| error.to_string())?;
+    let stays_inside = Path::new(path)
+        .components()
+        .all(|part| matches!(part, Component::Normal(_)));
+    if stays_inside && !path.is_empty() {
+        Ok(Path::new(path))
+    } else {
+        Err(format!("{path:?} is not a path inside a volume"))
+    }
+}
+
+/// Checks that a name from a manifest is a single file name.
+///
+/// # Errors
+///
+/// When it has several components, or is not [`relative`].
+pub fn one_component(name: &str) -> Result<&Path, String> {
+    let path = relative(name)?;
+    if path.components().count() == 1 {
+        Ok(path)
+    } else {
+        Err(format!("{name:?} is not a valid name"))
+    }
+}
+
+/// The directory of one instance of a container, below its pod's directory.
+///
+/// # Errors
+///
+/// When the container's name is not [a file name](one_component).
+pub fn container_dir(pod_dir: &Path, container: &str, instance: u32) -> Result<PathBuf, String> {
+    let name = one_component(container)?;
+    Ok(pod_dir
+        .join("containers")
+        .join(format!("{}-{instance}", name.display())))
+}
+
+/// Reads a termination message, up to [`TERMINATION_MESSAGE_MAX`] bytes. Returns `None` if the file
+/// is empty or unreadable.
+pub fn read_termination_message(file: impl Read) -> Option<String> {
+    let mut bytes = Vec::new();
+    file.take(TERMINATION_MESSAGE_MAX)
+        .read_to_end(&mut bytes)
+        .ok()?;
+    (!bytes.is_empty()).then(|| String::from_utf8_lossy(&bytes).into_owned())
+}
+
+/// A type of file that a `hostPath` volume can ask for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FileKind {
+    /// `Directory` and `DirectoryOrCreate`.
+    Directory,
+    /// `File` and `FileOrCreate`.
+    File,
+    /// `Socket`: a Unix domain socket.
+    Socket,
+    /// `CharDevice`.
+    CharDevice,
+    /// `BlockDevice`.
+    BlockDevice,
+}
+
+impl FileKind {
+    /// The kubelet's message for a host path that is missing, or is of another kind than this.
+    pub fn mismatch(self, path: &Path) -> String {
+        format!(
+            "hostPath type check failed: {} is not a {self}",
+            path.display()
+        )
+    }
+}
+
+impl fmt::Display for FileKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Directory => "directory",
+            Self::File => "file",
+            Self::Socket => "socket file",
+            Self::CharDevice => "character device",
+            Self::BlockDevice => "block device",
+        })
+    }
+}
+
+/// What the field `hostPath.type` asks of a path.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct HostPathType {
+    /// What must be at the path. `None` accepts anything.
+    pub requires: Option<FileKind>,
+    /// What the runtime creates if nothing is there: a directory or an empty file.
+    pub creates: Option<FileKind>,
+}
+
+impl HostPathType {
+    /// An empty field. A missing path becomes a directory, as under a kubelet.
+    pub const UNSET: Self = Self {
+        requires: None,
+        creates: Some(FileKind::Directory),
+    };
+
+    /// Reads the field's value. Returns `None` for a value that Kubernetes does not define.
+    pub fn parse(value: &str) -> Option<Self> {
+        let existing = |kind| Self {
+            requires: Some(kind),
+            creates: None,
+        };
+        let or_create = |kind| Self {
+            requires: Some(kind),
+            creates: Some(kind),
+        };
+        Some(match value {
+            "" => Self::UNSET,
+            "Directory" => existing(FileKind::Directory),
+            "DirectoryOrCreate" => or_create(FileKind::Directory),
+            "File" => existing(FileKind::File),
+            "FileOrCreate" => or_create(FileKind::File),
+            "Socket" => existing(FileKind::Socket),
+            "CharDevice" => existing(FileKind::CharDevice),
+            "BlockDevice" => existing(FileKind::BlockDevice),
+            _ => return None,
+        })
+    }
+}
