@@ -17,6 +17,7 @@ mod footprint;
 mod machine_code;
 pub(crate) mod program;
 mod queue;
+mod store;
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -29,10 +30,10 @@ use bytes::Bytes;
 use coracle_images::{Image, ImageDetails, ImageStore, compiled_size};
 use tokio::sync::{OnceCell, watch};
 
-use self::cache::CodeCache;
 use self::footprint::Footprint;
-use self::machine_code::{CodeFiles, MachineCode};
+use self::machine_code::MachineCode;
 use self::queue::{Permit, Queue};
+use self::store::CodeStore;
 use crate::compiler::binary::code_size;
 use crate::compiler::engine::{Engines, Flavor};
 use crate::compiler::program::{Code, Compiled, Program};
@@ -74,9 +75,7 @@ const UNUSED_CHECK: Duration = Duration::from_mins(10);
 /// Compiles, and remembers.
 #[derive(Debug)]
 pub(crate) struct Compiler {
-    files: CodeFiles,
-    /// Only without a folder for `files`.
-    cache: Option<CodeCache>,
+    store: CodeStore,
     images: Arc<ImageStore>,
     engines: Arc<Engines>,
     memory: Arc<NodeMemory>,
@@ -158,14 +157,8 @@ impl Compiler {
         options: &WasmOptions,
     ) -> Self {
         let queue = || Queue::new(options.compile_concurrency);
-        let cache = options.code_cache.as_ref().filter(|_| dir.is_none()).and_then(|path| {
-            let refused =
-                |error: &_| tracing::warn!(path = %path.display(), %error, "cannot use the cache of compiled code");
-            CodeCache::open(path).inspect_err(refused).ok()
-        });
         Self {
-            files: CodeFiles(dir),
-            cache,
+            store: CodeStore::new(dir, options.code_cache.as_deref()),
             images,
             engines,
             memory: Arc::clone(&options.memory),
@@ -470,11 +463,7 @@ impl Compiler {
             offers::calls(&bytes)
         };
         let flavor = engine(&self.engines, metering, calls)?;
-        let kept = match &self.cache {
-            Some(cache) => MachineCode::cached(cache, &flavor, &key)
-                .and_then(|code| code.load(&flavor.engine).ok()),
-            None => self.files.load(&flavor, &key),
-        };
+        let kept = self.store.load(&flavor, &key);
         let footprint = Footprint::of(&bytes, machine_code::threads_for(&bytes));
         Ok((
             Job {
@@ -510,9 +499,10 @@ impl Compiler {
     fn quick_program(&self, job: &Job) -> Result<Arc<Program>, String> {
         let flavor = self.engines.quick(Metering::Off, job.calls)?;
         let compile = || MachineCode::compile(&flavor, &self.contents(&job.digest)?.0, 0);
-        let compiled = match &self.cache {
-            Some(cache) => MachineCode::load_through(cache, &flavor, &job.key, compile)?,
-            None => compile()?.load(&flavor.engine)?,
+        // A state directory keeps only optimised code.
+        let compiled = match self.store {
+            CodeStore::Cache(_) => self.store.compile(&flavor, &job.key, compile)?,
+            CodeStore::Directory(_) | CodeStore::None => compile()?.load(&flavor.engine)?,
         };
         Program::new(flavor, &compiled, job.imports.clone())
     }
@@ -528,21 +518,18 @@ impl Compiler {
     fn optimise(&self, job: &Job, niceness: i32) -> Result<Compiled, String> {
         let compile =
             || MachineCode::compile(&job.flavor, &self.contents(&job.digest)?.0, niceness);
-        if let Some(cache) = &self.cache {
-            return MachineCode::load_through(cache, &job.flavor, &job.key, compile);
-        }
         let was_stored = self.images.has(&job.digest);
-        let compiled = self.files.keep(&job.flavor, &job.key, &compile()?);
+        let compiled = self.store.compile(&job.flavor, &job.key, compile);
         // An image that was removed during its compilation leaves no file.
         if was_stored && !self.images.has(&job.digest) {
-            self.files.remove(&job.digest);
+            self.store.remove(&job.digest);
         }
         compiled
     }
 
     /// The size of the compiled code that is kept of an image, in bytes.
     pub(crate) fn size(&self, digest: &str) -> u64 {
-        compiled_size(self.files.dir(), digest)
+        compiled_size(self.store.dir(), digest)
     }
 
     /// The details of an image; `None`: there is none of this name.
@@ -551,7 +538,7 @@ impl Compiler {
         name: &str,
     ) -> Result<Option<ImageDetails>, coracle_images::Error> {
         let offered = self.interfaces().offered();
-        self.images.inspect(name, self.files.dir(), |binary| {
+        self.images.inspect(name, self.store.dir(), |binary| {
             offers::missing(
                 adapted(&self.formats, binary).as_deref().unwrap_or(binary),
                 &offered,
@@ -563,7 +550,7 @@ impl Compiler {
     /// was down.
     pub(crate) fn forget_orphans(&self) {
         for digest in self
-            .files
+            .store
             .digests()
             .iter()
             .filter(|digest| !self.images.knows(digest))
@@ -576,7 +563,7 @@ impl Compiler {
     /// compiles the image again.
     pub(crate) fn forget(&self, digest: &str) {
         self.kept().programs.retain(|(kept, _), _| kept != digest);
-        self.files.remove(digest);
+        self.store.remove(digest);
     }
 }
 

@@ -1,19 +1,17 @@
-//! Makes machine code, keeps it in files and loads it. All code that the runtime runs without a
-//! check passes through this module.
+//! Compiles machine code, verifies it after storage and loads it. wasmtime runs this code
+//! unchecked, so all of it passes through this module.
 
 use std::fs;
 use std::io::{
     BufRead as _, BufReader, Read, {self},
 };
-use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+use std::path::Path;
 
 use rayon_core::{ThreadBuilder, ThreadPoolBuilder};
 use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN, digest};
 use wasmtime::component::Component;
 use wasmtime::{Engine, Module, Precompiled};
 
-use super::cache::CodeCache;
 use crate::compiler::binary::is_component;
 use crate::compiler::engine::Flavor;
 use crate::compiler::program::Compiled;
@@ -48,52 +46,71 @@ impl MachineCode {
         Ok(Self(code))
     }
 
-    /// An image's code from the cache.
-    pub(super) fn cached(cache: &CodeCache, flavor: &Flavor, digest: &str) -> Option<Self> {
-        let code = cache.read(&cache_key(flavor, digest))?;
-        is_undamaged(code.as_slice(), code.len() as u64)
-            .is_ok_and(|is_good| is_good)
-            .then_some(Self(code))
+    /// Takes code that was read from a directory which only this user can write. Returns `None` if
+    /// it is damaged.
+    pub(super) fn verified(code: Vec<u8>) -> Option<Self> {
+        let is_good = is_undamaged(code.as_slice(), code.len() as u64).ok()?;
+        is_good.then_some(Self(code))
     }
 
-    /// Loads an image's code from the cache, or compiles and keeps it. Concurrent callers wait for
-    /// one compilation.
-    pub(super) fn load_through(
-        cache: &CodeCache,
-        flavor: &Flavor,
-        digest: &str,
-        compile: impl FnOnce() -> Result<Self, String>,
-    ) -> Result<Compiled, String> {
-        let key = cache_key(flavor, digest);
-        let _lock = cache.lock(&key);
-        if let Some(compiled) =
-            Self::cached(cache, flavor, digest).and_then(|code| code.load(&flavor.engine).ok())
-        {
-            return Ok(compiled);
-        }
-        let code = compile()?;
-        if let Err(error) = cache.write(&key, &code.0) {
-            tracing::warn!(digest, %error, "cannot keep compiled code in the cache");
-        }
-        code.load(&flavor.engine)
+    /// The code with its checksum, as it is stored.
+    pub(super) fn as_bytes(&self) -> &[u8] {
+        &self.0
     }
 
-    /// Copies the code into executable memory. Fails if the program exceeds a bound of the engine's
+    /// Copies the code into executable memory. Fails if the program exceeds a limit of the engine's
     /// pool.
     pub(super) fn load(&self, engine: &Engine) -> Result<Compiled, String> {
-        #[expect(unsafe_code, reason = "wasmtime cannot check machine code")]
-        // SAFETY: this type holds wasmtime's own output: from `compile`, or from a folder that only
-        // this user can write. wasmtime checks its own version and settings in the code.
-        let loaded = unsafe {
-            match Engine::detect_precompiled(&self.0) {
-                Some(Precompiled::Component) => {
-                    Component::deserialize(engine, &self.0).map(Compiled::Component)
-                }
-                _ => Module::deserialize(engine, &self.0).map(Compiled::Module),
-            }
-        };
-        loaded.map_err(|error| format!("the node cannot load the program: {error:#}"))
+        deserialize(engine, Source::Memory(&self.0))
     }
+}
+
+/// Loads a file of [`MachineCode`] from a directory that only this user can write. The file is
+/// mapped, so only the pages in use take memory.
+pub(super) fn load_file(engine: &Engine, path: &Path) -> Result<Compiled, String> {
+    let damaged = || "the file is damaged or of another version".to_owned();
+    // Windows neither replaces nor removes a mapped file, so the code is copied there.
+    if cfg!(windows) {
+        let code = fs::read(path).ok().and_then(MachineCode::verified);
+        return code.ok_or_else(damaged)?.load(engine);
+    }
+    let checked = fs::File::open(path).and_then(|file| is_undamaged(&file, file.metadata()?.len()));
+    if !matches!(checked, Ok(true)) {
+        return Err(damaged());
+    }
+    deserialize(engine, Source::File(path))
+}
+
+/// Where verified machine code is.
+#[derive(Clone, Copy)]
+enum Source<'a> {
+    Memory(&'a [u8]),
+    File(&'a Path),
+}
+
+fn deserialize(engine: &Engine, source: Source<'_>) -> Result<Compiled, String> {
+    let kind = match source {
+        Source::Memory(code) => Engine::detect_precompiled(code),
+        Source::File(path) => Engine::detect_precompiled_file(path).ok().flatten(),
+    };
+    let is_component = matches!(kind, Some(Precompiled::Component));
+    #[expect(unsafe_code, reason = "wasmtime cannot check machine code")]
+    // SAFETY: the code is wasmtime's own output. It comes from `MachineCode::compile`, or has
+    // passed its checksum after a stay in a directory that only this user can write. Files there
+    // are replaced whole and never changed in place. wasmtime checks its own version and settings.
+    let loaded = unsafe {
+        match source {
+            Source::Memory(code) if is_component => {
+                Component::deserialize(engine, code).map(Compiled::Component)
+            }
+            Source::Memory(code) => Module::deserialize(engine, code).map(Compiled::Module),
+            Source::File(path) if is_component => {
+                Component::deserialize_file(engine, path).map(Compiled::Component)
+            }
+            Source::File(path) => Module::deserialize_file(engine, path).map(Compiled::Module),
+        }
+    };
+    loaded.map_err(|error| format!("the node cannot load the program: {error:#}"))
 }
 
 /// Whether kept code of this length ends with its own digest. Damaged machine code could do
@@ -118,16 +135,6 @@ pub(super) fn threads_for(image: &[u8]) -> usize {
     cores.min(1 + image.len() / BYTES_A_THREAD)
 }
 
-/// wasmtime's own check passes code of another patch release, which may lack a fix of the compiler.
-fn cache_key(flavor: &Flavor, digest: &str) -> String {
-    format!(
-        "{}-{}-{}",
-        digest.trim_start_matches("sha256:"),
-        crate::WASMTIME_VERSION,
-        flavor.compatibility
-    )
-}
-
 /// Does the work in a pool whose threads end with it.
 ///
 /// In a shared pool a small image would wait for the functions of a large one. The allocator would
@@ -143,111 +150,6 @@ pub(super) fn on_own_threads<T: Send>(
         .start_handler(move |_| priority::for_spinning(niceness))
         .build_scoped(ThreadBuilder::run, |pool| pool.install(work))
         .map_err(|error| format!("cannot start the compiler's threads: {error}"))
-}
-
-/// The folder of machine code, with a file for each image and engine. `None`: the runtime keeps no
-/// files.
-#[derive(Debug)]
-pub(super) struct CodeFiles(pub(super) Option<PathBuf>);
-
-impl CodeFiles {
-    pub(super) fn dir(&self) -> Option<&Path> {
-        self.0.as_deref()
-    }
-
-    fn path(&self, flavor: &Flavor, digest: &str) -> Option<PathBuf> {
-        let hex = digest.strip_prefix("sha256:")?;
-        Some(
-            self.dir()?
-                .join(format!("{hex}-{}.cwasm", flavor.compatibility)),
-        )
-    }
-
-    /// Maps an image's file, if there is a usable one.
-    pub(super) fn load(&self, flavor: &Flavor, digest: &str) -> Option<Compiled> {
-        let path = self.path(flavor, digest).filter(|path| path.exists())?;
-        let checked =
-            fs::File::open(&path).and_then(|file| is_undamaged(&file, file.metadata()?.len()));
-        if !matches!(checked, Ok(true)) {
-            tracing::warn!(path = %path.display(), "compiled code is damaged or of another version, and is compiled again");
-            return None;
-        }
-        let engine = &flavor.engine;
-        // Windows neither replaces nor removes a mapped file, so the code is copied there.
-        if cfg!(windows) {
-            let loaded = MachineCode(fs::read(&path).ok()?).load(engine);
-            return loaded
-                .inspect_err(|error| tracing::warn!(path = %path.display(), error, "cannot load compiled code"))
-                .ok();
-        }
-        #[expect(unsafe_code, reason = "wasmtime cannot check machine code")]
-        // SAFETY: only this user may enter the folder, and only `keep` writes there, a whole file
-        // at a time. wasmtime checks its own version and settings in the file.
-        let loaded = unsafe {
-            match Engine::detect_precompiled_file(&path) {
-                Ok(Some(Precompiled::Component)) => {
-                    Component::deserialize_file(engine, &path).map(Compiled::Component)
-                }
-                _ => Module::deserialize_file(engine, &path).map(Compiled::Module),
-            }
-        };
-        loaded
-            .inspect_err(
-                |error| tracing::warn!(path = %path.display(), %error, "cannot load compiled code"),
-            )
-            .ok()
-    }
-
-    /// Keeps code for the next start and loads it. Of a mapped file, only the pages in use take
-    /// memory.
-    pub(super) fn keep(
-        &self,
-        flavor: &Flavor,
-        digest: &str,
-        code: &MachineCode,
-    ) -> Result<Compiled, String> {
-        // Two compilations of one image would share their temporary file.
-        static WRITING: Mutex<()> = Mutex::new(());
-        if let Some(path) = self.path(flavor, digest) {
-            let _writing = WRITING.lock().unwrap_or_else(PoisonError::into_inner);
-            if let Err(error) = coracle_disk::write_file(&path, &code.0) {
-                tracing::warn!(path = %path.display(), %error, "cannot keep compiled code");
-            }
-        }
-        self.load(flavor, digest)
-            .map_or_else(|| code.load(&flavor.engine), Ok)
-    }
-
-    /// The digest of each file's image.
-    pub(super) fn digests(&self) -> Vec<String> {
-        let entries = self
-            .dir()
-            .and_then(|dir| fs::read_dir(dir).ok())
-            .into_iter()
-            .flatten()
-            .flatten();
-        let digest = |name: &str| {
-            Some(format!(
-                "sha256:{}",
-                name.strip_suffix(".cwasm")?.split_once('-')?.0
-            ))
-        };
-        entries
-            .filter_map(|entry| digest(entry.file_name().to_str()?))
-            .collect()
-    }
-
-    /// Removes an image's files.
-    pub(super) fn remove(&self, digest: &str) {
-        let (Some(dir), Some(hex)) = (self.dir(), digest.strip_prefix("sha256:")) else {
-            return;
-        };
-        for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
-            if entry.file_name().to_string_lossy().starts_with(hex) {
-                let _ = fs::remove_file(entry.path());
-            }
-        }
-    }
 }
 
 /// The sentence for an image that wasmtime refuses to compile.
