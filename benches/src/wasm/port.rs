@@ -75,22 +75,20 @@ impl RuntimeHost for Host {
     }
 
     fn connect(&self, _from: &Uid, to: Destination) -> Connecting {
-        Box::pin(std::future::ready(Err(OpenError(format!(
+        Box::pin(std::future::ready(Err(OpenError::other(format!(
             "dial {}: there is no network here",
             to.host
         )))))
     }
 
     fn datagrams(&self, _from: &Uid, _port: u16, to: SocketAddr) -> Connecting {
-        Box::pin(std::future::ready(Err(OpenError(format!(
+        Box::pin(std::future::ready(Err(OpenError::other(format!(
             "dial {to}: there is no network here"
         )))))
     }
 
     fn resolve(&self, _from: &Uid, name: &str) -> Resolving {
-        Box::pin(std::future::ready(Err(OpenError(format!(
-            "lookup {name}: no such host"
-        )))))
+        Box::pin(std::future::ready(Err(OpenError::no_such_host(name))))
     }
 }
 

@@ -300,11 +300,11 @@ pub fn dial_from_pod<'a>(
                 let endpoint = ready
                     .into_iter()
                     .next()
-                    .ok_or_else(|| no_such_host(&to.host))?;
+                    .ok_or_else(|| OpenError::no_such_host(&to.host))?;
                 open(plane, &end, &endpoint).await
             }
             Name::Outside(name) => Ok(dial_outside(plane, &end, &name, port, Scheme::Tcp).await?),
-            Name::Unknown => Err(no_such_host(&to.host)),
+            Name::Unknown => Err(OpenError::no_such_host(&to.host)),
         }
     })
 }
@@ -375,7 +375,7 @@ fn service_stream(
         let plane = plane.upgrade();
         let to = to();
         let dialing = async move {
-            let plane = plane.ok_or_else(|| OpenError("the cluster has stopped".into()))?;
+            let plane = plane.ok_or_else(|| OpenError::other("the cluster has stopped"))?;
             connect(&plane, &to).await
         };
         Box::pin(dialing) as coracle_runtime::Connecting
@@ -424,7 +424,7 @@ fn runtime_of(
     // The node's agent never has a newer view than this one. So an admitted connection precedes the
     // request to stop the pod.
     if while_ending == WhileEnding::Refuse && is_ending(&plane.view(), &pod) {
-        return Err(OpenError(format!(
+        return Err(OpenError::refused(format!(
             "pod {pod} port {port}: connect: connection refused: the pod is ending"
         )));
     }
@@ -438,7 +438,7 @@ fn runtime_of(
 /// The error for a node without a runtime in this process. A fake node is Ready, so the error must
 /// name the cause.
 fn no_runtime(view: &View, node: &str) -> OpenError {
-    OpenError(if is_fake(view, node) {
+    OpenError::unreachable(if is_fake(view, node) {
         format!("the pod is not reachable: node {node:?} is fake and runs no programs")
     } else {
         format!("node {node:?} is not reachable from here")
@@ -542,7 +542,7 @@ impl<'a> Attempts<'a> {
             affinity: None,
             seen: None,
             is_denied: true,
-            last: OpenError(String::new()),
+            last: OpenError::other(String::new()),
         }
     }
 
@@ -638,7 +638,7 @@ fn permit(
     protocol: Protocol,
 ) -> Result<(), OpenError> {
     policy::check(&plane.view(), from, to, port, protocol)
-        .map_err(|denied| OpenError(format!("connect: connection refused: {denied}")))
+        .map_err(|denied| OpenError::refused(format!("connect: connection refused: {denied}")))
 }
 
 fn permit_endpoint(
@@ -699,8 +699,8 @@ async fn api_server(plane: &DataPlane) -> Result<ByteStream, OpenError> {
     }
     match plane.api_address {
         Some(address) => tcp(address).await,
-        None => Err(OpenError(
-            "connection refused: the API server has no socket".into(),
+        None => Err(OpenError::refused(
+            "connection refused: the API server has no socket",
         )),
     }
 }
@@ -745,7 +745,7 @@ async fn dial_address(
         "udp"
     };
     if plane.is_in_cluster(address.ip()) {
-        return Err(OpenError(format!(
+        return Err(OpenError::unreachable(format!(
             "dial {network} {address}: connect: no route to host"
         )));
     }
@@ -753,7 +753,7 @@ async fn dial_address(
     // Tenants also choose the addresses of an Ingress and of the API server's proxy, with an
     // EndpointSlice.
     if is_restricted(address.ip()) {
-        return Err(OpenError(format!(
+        return Err(OpenError::unreachable(format!(
             "dial {network} {address}: connect: no route to host: {RESTRICTED}"
         )));
     }
@@ -761,7 +761,12 @@ async fn dial_address(
         Protocol::Tcp => tcp(address).await,
         Protocol::Udp => {
             let opened = datagrams::by_socket(address).await;
-            opened.map_err(|error| OpenError(format!("dial {network} {address}: {error}")))
+            opened.map_err(|error| {
+                OpenError::new(
+                    error.kind().into(),
+                    format!("dial {network} {address}: {error}"),
+                )
+            })
         }
     }
 }
@@ -769,27 +774,23 @@ async fn dial_address(
 async fn tcp(address: SocketAddr) -> Result<ByteStream, OpenError> {
     let stream = coracle_outbound::tcp(address)
         .await
-        .map_err(|error| OpenError(error.to_string()))?;
+        .map_err(OutsideError::from)?;
     Ok(Box::pin(stream.compat()))
 }
 
 /// A service that leads nowhere refuses, as kube-proxy does for it.
 fn refused(view: &View, to: &ServicePort, why: &Unroutable) -> OpenError {
     if to.port == endpoints::ANY_PORT {
-        return OpenError(why.to_string());
+        return OpenError::other(why.to_string());
     }
     let host = endpoints::cluster_ip(view, &to.service).map_or_else(
         || to.service.name.to_string(),
         |address| address.to_string(),
     );
-    OpenError(format!(
+    OpenError::refused(format!(
         "dial tcp {host}:{}: connect: connection refused: {why}",
         to.port
     ))
-}
-
-fn no_such_host(name: &str) -> OpenError {
-    OpenError(format!("lookup {name}: no such host"))
 }
 
 /// Resolves a name for a pod. The entries of its hosts file come before the cluster's DNS.

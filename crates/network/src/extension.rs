@@ -322,7 +322,7 @@ async fn dial(plane: &Arc<DataPlane>, endpoint: &Endpoint) -> Result<ByteStream,
         Endpoint::Host { host, port } => {
             return dialer::dial_host(plane, host, *port)
                 .await
-                .map_err(|error| error.0);
+                .map_err(|error| error.message);
         }
         Endpoint::Service {
             namespace,
@@ -338,7 +338,7 @@ async fn dial(plane: &Arc<DataPlane>, endpoint: &Endpoint) -> Result<ByteStream,
     if let Some(host) = dialer::external_name(&view, &service) {
         return dialer::dial_host(plane, &host, port)
             .await
-            .map_err(|error| error.0);
+            .map_err(|error| error.message);
     }
     if dialer::service_port(&view, &service, Some(&port.to_string())).is_none() {
         return Err(format!("no service port {port} found for service {name:?}"));
@@ -349,7 +349,7 @@ async fn dial(plane: &Arc<DataPlane>, endpoint: &Endpoint) -> Result<ByteStream,
     }
     dialer::dial_service(plane, to)
         .await
-        .map_err(|error| error.0)
+        .map_err(|error| error.message)
 }
 
 /// Names the user in the headers that the ConfigMap `extension-apiserver-authentication` names.

@@ -291,7 +291,7 @@ impl Network {
         let member = self
             .upstream()
             .await
-            .map_err(|why| OpenError(format!("connection refused: {why}")))?;
+            .map_err(|why| OpenError::refused(format!("connection refused: {why}")))?;
         self.open(member, worker::API, Vec::new()).await
     }
 
@@ -326,7 +326,7 @@ impl Network {
     /// Asks for a connection that turns into a [`tunnel`].
     async fn open(&self, to: MemberId, path: &str, body: Vec<u8>) -> Result<ByteStream, OpenError> {
         let failed = |error: &dyn std::fmt::Display| {
-            OpenError(format!(
+            OpenError::unreachable(format!(
                 "node {:?} is not reachable: {error}",
                 self.roster.name(to)
             ))
@@ -341,7 +341,9 @@ impl Network {
                 .map_err(|error| failed(&error))?;
             if response.status() != StatusCode::SWITCHING_PROTOCOLS {
                 let why = whole(response.into_body()).await.unwrap_or_default();
-                return Err(OpenError(String::from_utf8_lossy(&why).into_owned()));
+                return Err(OpenError::from_peer(
+                    String::from_utf8_lossy(&why).into_owned(),
+                ));
             }
             let upgraded = hyper::upgrade::on(&mut response)
                 .await

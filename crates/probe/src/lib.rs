@@ -52,7 +52,7 @@ pub async fn probe(
         ProbeAction::Tcp { host, port } => {
             match tokio::time::timeout(timeout, connect.connect(host.as_deref(), port)).await {
                 Ok(Ok(_)) => ProbeResult::Success,
-                Ok(Err(error)) => ProbeResult::Failure(error.0),
+                Ok(Err(error)) => ProbeResult::Failure(error.message),
                 Err(_) => {
                     let at = authority(address, host.as_deref(), port);
                     ProbeResult::Failure(format!("dial tcp {at}: i/o timeout"))
@@ -86,5 +86,8 @@ pub fn rooted(path: &str) -> String {
 }
 
 async fn open(connect: &impl Connect, host: Option<&str>, port: u16) -> Result<ByteStream, String> {
-    connect.connect(host, port).await.map_err(|error| error.0)
+    connect
+        .connect(host, port)
+        .await
+        .map_err(|error| error.message)
 }

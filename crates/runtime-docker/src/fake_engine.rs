@@ -118,15 +118,13 @@ impl RuntimeHost for FakeHost {
     }
 
     fn connect(&self, _from: &Uid, to: Destination) -> Connecting {
-        Box::pin(std::future::ready(Err(OpenError(format!(
+        Box::pin(std::future::ready(Err(OpenError::other(format!(
             "no way to {}",
             to.host
         )))))
     }
 
     fn resolve(&self, _from: &Uid, name: &str) -> Resolving {
-        Box::pin(std::future::ready(Err(OpenError(format!(
-            "lookup {name}: no such host"
-        )))))
+        Box::pin(std::future::ready(Err(OpenError::no_such_host(name))))
     }
 }

@@ -32,9 +32,7 @@ use crate::images::{
     DockerImage, {self},
 };
 use crate::options::DockerOptions;
-use crate::pod::{
-    PodWorker, {self},
-};
+use crate::pod::PodWorker;
 use crate::shared::{CHANGE_PERMITS, Shared, State, Tracked};
 use crate::{datagrams, inside, labels, machine, network, sweep, volume, watch as watcher};
 
@@ -519,9 +517,14 @@ async fn dialed(
                 std::io::ErrorKind::ConnectionRefused => "connection refused".to_owned(),
                 _ => error.to_string(),
             };
-            Err(OpenError(format!("dial tcp {address}: connect: {why}")))
+            Err(OpenError::new(
+                error.kind().into(),
+                format!("dial tcp {address}: connect: {why}"),
+            ))
         }
-        Err(_) => Err(OpenError(format!("dial tcp {address}: i/o timeout"))),
+        Err(_) => Err(OpenError::timed_out(format!(
+            "dial tcp {address}: i/o timeout"
+        ))),
     }
 }
 
@@ -639,7 +642,7 @@ impl Runtime for DockerRuntime {
                 &spec;
             let address = shared.address(pod);
             let address = address
-                .ok_or_else(|| OpenError("connection refused: the pod has no sandbox".into()))?;
+                .ok_or_else(|| OpenError::refused("connection refused: the pod has no sandbox"))?;
             let address = SocketAddr::new(address, *port);
             let is_stream = matches!(spec, StreamSpec::Port { .. });
             // A client from inside the pod reaches its loopback, if this process can enter the
@@ -658,7 +661,9 @@ impl Runtime for DockerRuntime {
                         Some(network) => network.sender(*port).await.map(datagrams::through),
                         None => datagrams::open(address).await,
                     };
-                    opened.map_err(|error| OpenError(format!("dial udp {address}: {error}")))
+                    opened.map_err(|error| {
+                        OpenError::new(error.kind().into(), format!("dial udp {address}: {error}"))
+                    })
                 }
             }
         })

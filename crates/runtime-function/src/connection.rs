@@ -4,7 +4,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::{fmt, io};
 
-use coracle_runtime::{ByteStream, OpenError};
+use coracle_runtime::{ByteStream, OpenError, OpenErrorKind};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_util::compat::{Compat, FuturesAsyncReadCompatExt as _};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
@@ -31,16 +31,12 @@ pub fn connection(
 ) -> io::Result<Connection> {
     dialed
         .map(|stream| Connection::new(stream, ended))
-        .map_err(|OpenError(why)| {
-            let is_refused = why.contains("connection refused");
-            io::Error::new(
-                if is_refused {
-                    io::ErrorKind::ConnectionRefused
-                } else {
-                    io::ErrorKind::Other
-                },
-                why,
-            )
+        .map_err(|error| {
+            let kind = match error.kind {
+                OpenErrorKind::Refused => io::ErrorKind::ConnectionRefused,
+                _ => io::ErrorKind::Other,
+            };
+            io::Error::new(kind, error.message)
         })
 }
 

@@ -33,7 +33,7 @@ impl fmt::Debug for ExecHandler {
 pub(crate) async fn probe(command: Result<Running, OpenError>, timeout: Duration) -> ProbeResult {
     let command = match command {
         Ok(command) => command,
-        Err(OpenError(why)) => return ProbeResult::Failure(why),
+        Err(error) => return ProbeResult::Failure(error.message),
     };
     match tokio::time::timeout(timeout, command).await {
         Ok(Ok(_)) => ProbeResult::Success,

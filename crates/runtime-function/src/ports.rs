@@ -88,7 +88,8 @@ impl Ports {
         let at = SocketAddr::new(self.addresses.address, port);
         let from = self.addresses.named(from);
         Box::pin(async move {
-            let refused = || OpenError(format!("dial tcp {at}: connect: connection refused"));
+            let refused =
+                || OpenError::refused(format!("dial tcp {at}: connect: connection refused"));
             let (client, server) = tokio::io::duplex(BUFFER);
             let backlog = backlog.ok_or_else(refused)?;
             backlog

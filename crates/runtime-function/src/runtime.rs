@@ -19,9 +19,7 @@ use coracle_sandbox::absent::{absent, absent_exit};
 use coracle_sandbox::invocation::working_dir;
 use coracle_sandbox::pod_files::one_component;
 use coracle_sandbox::usage::measure_claims;
-use coracle_sandbox::volume::{
-    NodeFiles, PodDir, {self},
-};
+use coracle_sandbox::volume::{NodeFiles, PodDir};
 use futures_util::future::{BoxFuture, join_all};
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
@@ -442,14 +440,15 @@ impl FunctionRuntime {
             .flat_map(|pod| pod.instances());
         let instance = instances
             .find(|instance| instance.spec.id.container == spec.container && instance.is_running());
-        let instance = instance
-            .ok_or_else(|| OpenError(format!("container not found ({:?})", spec.container)))?;
+        let instance = instance.ok_or_else(|| {
+            OpenError::other(format!("container not found ({:?})", spec.container))
+        })?;
         match &spec.kind {
-            SessionKind::Attach => Err(OpenError(
-                "nothing can attach to a function: use `kubectl logs -f`".into(),
+            SessionKind::Attach => Err(OpenError::other(
+                "nothing can attach to a function: use `kubectl logs -f`",
             )),
-            SessionKind::Exec(_) if spec.stdin || spec.tty => Err(OpenError(
-                "a function's commands have no input and no terminal: leave out -i and -t".into(),
+            SessionKind::Exec(_) if spec.stdin || spec.tty => Err(OpenError::other(
+                "a function's commands have no input and no terminal: leave out -i and -t",
             )),
             SessionKind::Exec(command) => Ok(exec::session(
                 run_command(&instance, command.clone())?,
@@ -463,8 +462,8 @@ impl FunctionRuntime {
 /// the command.
 fn run_command(instance: &Arc<Instance>, command: Vec<String>) -> Result<exec::Running, OpenError> {
     let missing = || {
-        OpenError(
-            "the container is a function of the host, and has set no handler with `on_exec`".into(),
+        OpenError::other(
+            "the container is a function of the host, and has set no handler with `on_exec`",
         )
     };
     let handler = lock(&instance.exec).clone().ok_or_else(missing)?;
@@ -568,7 +567,7 @@ impl Runtime for FunctionRuntime {
         }
         match (&spec, self.pod(pod)) {
             (StreamSpec::Port { from, .. }, Some(found)) => found.ports.connect(*port, *from),
-            _ => Box::pin(ready(Err(OpenError(format!(
+            _ => Box::pin(ready(Err(OpenError::refused(format!(
                 "pod {pod} port {port}: connect: connection refused"
             ))))),
         }

@@ -18,8 +18,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use coracle_api::Uid;
 use coracle_runtime::{
-    ByteStream, Connecting, Destination, OpenError, OpenPort, Responder, RuntimeHost, RuntimeKind,
-    Sandbox, Serving,
+    ByteStream, Connecting, Destination, OpenError, OpenErrorKind, OpenPort, Responder,
+    RuntimeHost, RuntimeKind, Sandbox, Serving,
 };
 pub(crate) use coracle_sandbox::addresses::Side;
 use coracle_sandbox::addresses::{EPHEMERAL, PodAddresses};
@@ -360,12 +360,13 @@ impl Network {
     ) -> Result<Connecting, OpenError> {
         let inner = self.lock();
         let network = inner.pods.get(pod);
-        let refused = |why: &str| {
-            OpenError(format!(
-                "dial tcp {}: connect: {why}",
-                at(network, pod, port)
-            ))
+        let failed = |kind, why: &str| {
+            OpenError::new(
+                kind,
+                format!("dial tcp {}: connect: {why}", at(network, pod, port)),
+            )
         };
+        let refused = || failed(OpenErrorKind::Refused, "connection refused");
         // Under the lock, so that a closing listener knows all its connections.
         match (
             inner
@@ -376,16 +377,16 @@ impl Network {
             (Some(Holder::Service(service)), _) => {
                 let connected = Arc::clone(service)
                     .connect(from)
-                    .ok_or_else(|| refused("too many connections"))?;
+                    .ok_or_else(|| failed(OpenErrorKind::Other, "too many connections"))?;
                 Ok(Box::pin(ready(Ok(connected))))
             }
             (Some(Holder::Stream(arrivals)), Some(network)) => {
                 let at = SocketAddr::new(network.address_at(side, false), port);
                 let connecting = arrivals.connect(at, network.named(from));
-                let refused = refused("connection refused");
+                let refused = refused();
                 Ok(Box::pin(async move { connecting.await.ok_or(refused) }))
             }
-            _ => Err(refused("connection refused")),
+            _ => Err(refused()),
         }
     }
 
@@ -436,7 +437,7 @@ impl Network {
         from: Option<SocketAddr>,
     ) -> Result<ByteStream, OpenError> {
         let refused = |network: Option<&Arc<PodNetwork>>| {
-            OpenError(format!(
+            OpenError::refused(format!(
                 "dial udp {}: connect: connection refused",
                 at(network, pod, port)
             ))

@@ -524,7 +524,9 @@ impl Runtime for WasmRuntime {
         // Opening spawns tasks, which belong to this runtime regardless of the caller.
         Box::pin(async move {
             let opened = io.spawn(async move { session::open(&shared, &spec) }).await;
-            opened.unwrap_or_else(|error| Err(OpenError(format!("the runtime failed: {error}"))))
+            opened.unwrap_or_else(|error| {
+                Err(OpenError::other(format!("the runtime failed: {error}")))
+            })
         })
     }
 }

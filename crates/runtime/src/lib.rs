@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 mod image;
 mod image_name;
 mod key_value;
+mod open_error;
 mod open_port;
 mod responder;
 mod session;
@@ -26,6 +27,7 @@ mod storage;
 pub use image::{DiskUse, ImageError, ImageInfo, Login, PullId, PullPolicy, StoredImage};
 pub use image_name::{canonical_image_name, image_id, repository_of};
 pub use key_value::{KeyValueAnswer, KeyValueAnswering, KeyValueCall, KeyValueError};
+pub use open_error::{OpenError, OpenErrorKind};
 pub use open_port::OpenPort;
 pub use responder::{HttpBody, Responder};
 pub use session::{
@@ -520,11 +522,6 @@ pub enum StreamSpec {
     },
 }
 
-/// Why a stream cannot be opened. The client gets this message.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct OpenError(pub String);
-
 /// The error of a stream whose service ended between requests. The service has not begun any bytes
 /// sent since its last response. The caller may send those bytes to another endpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -742,7 +739,7 @@ pub trait RuntimeHost: fmt::Debug + Send + Sync {
     /// [`StreamSpec::Datagrams`].
     fn datagrams(&self, from: &Uid, port: u16, to: SocketAddr) -> Connecting {
         let _ = (from, port);
-        Box::pin(std::future::ready(Err(OpenError(format!(
+        Box::pin(std::future::ready(Err(OpenError::unreachable(format!(
             "dial udp {to}: no route to host"
         )))))
     }

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::task::{Context, Poll};
 
-use coracle_runtime::{ByteStream, Connecting, OpenError};
+use coracle_runtime::{ByteStream, Connecting, OpenError, OpenErrorKind};
 use futures_io::{AsyncRead, AsyncWrite};
 
 /// Guests leave half of the limit to the node, and at most this many: the API's 4,096 connections,
@@ -50,6 +50,12 @@ impl From<TooMany> for io::Error {
     }
 }
 
+impl From<TooMany> for OpenError {
+    fn from(error: TooMany) -> Self {
+        Self::new(OpenErrorKind::TooManyOpenFiles, error.to_string())
+    }
+}
+
 impl OpenFiles {
     /// A permit for one more descriptor.
     pub fn acquire(&self) -> Result<Permit, TooMany> {
@@ -74,7 +80,7 @@ impl OpenFiles {
     pub fn dial(&self, dial: impl FnOnce() -> Connecting) -> Connecting {
         let dialing = self.acquire().map(|permit| (dial(), permit));
         Box::pin(async move {
-            let (connecting, permit) = dialing.map_err(|error| OpenError(error.to_string()))?;
+            let (connecting, permit) = dialing?;
             Ok(Box::pin(Counted {
                 stream: connecting.await?,
                 _permit: permit,

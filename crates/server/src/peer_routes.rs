@@ -239,7 +239,7 @@ async fn dial(
     let opened = dialer::dial_pod_here(&server.api.data_plane, &target).await;
     Ok(switch(
         upgrade,
-        opened.map_err(|error| (StatusCode::BAD_GATEWAY, error.0))?,
+        opened.map_err(|error| (StatusCode::BAD_GATEWAY, error.message))?,
     ))
 }
 

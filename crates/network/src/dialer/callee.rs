@@ -74,7 +74,7 @@ impl Callees<'_> {
                 }
                 None => {
                     self.attempts.last =
-                        OpenError(format!("endpoint {} is no pod", endpoint.address));
+                        OpenError::other(format!("endpoint {} is no pod", endpoint.address));
                 }
             }
         }
@@ -82,7 +82,7 @@ impl Callees<'_> {
 
     /// The last pod has not begun the call, for this reason.
     pub fn refused(&mut self, why: String) {
-        self.attempts.last = OpenError(why);
+        self.attempts.last = OpenError::other(why);
     }
 
     /// The last pod has taken the call. A Service with session affinity then keeps to that pod.

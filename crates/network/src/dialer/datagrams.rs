@@ -53,7 +53,7 @@ async fn dial_endpoint(
     let open = count(plane, to);
     let (candidates, _) = candidates(plane, &mut Hold::new(plane, &to.service), to).await?;
     let affinity = candidates.affinity;
-    let mut last = OpenError("connection refused".into());
+    let mut last = OpenError::refused("connection refused");
     for endpoint in plane.turns.order(to, candidates, Instant::now()) {
         if let Err(denied) = permit_endpoint(plane, &to.from, &endpoint, Protocol::Udp) {
             last = denied;

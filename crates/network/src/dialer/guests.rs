@@ -11,8 +11,8 @@ use futures_util::future::BoxFuture;
 use super::datagrams::dial_datagrams;
 use super::names::Name;
 use super::{
-    End, Meant, PodPort, Protocol, ServicePort, Via, dial_pod, endpoints, meaning, no_such_host,
-    node_of, own_address,
+    End, Meant, PodPort, Protocol, ServicePort, Via, dial_pod, endpoints, meaning, node_of,
+    own_address,
 };
 use crate::DataPlane;
 
@@ -106,7 +106,7 @@ pub async fn resolve(plane: &DataPlane, from: &Uid, name: &str) -> Result<Vec<Ip
     };
     found.dedup();
     if found.is_empty() {
-        Err(no_such_host(name))
+        Err(OpenError::no_such_host(name))
     } else {
         Ok(found)
     }

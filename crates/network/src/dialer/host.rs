@@ -3,14 +3,14 @@
 use std::sync::Arc;
 
 use coracle_outbound::Scheme;
-use coracle_runtime::{ByteStream, Destination, OpenError};
+use coracle_runtime::{ByteStream, Destination, OpenError, OpenErrorKind};
 use coracle_store::View;
 use futures_util::future::BoxFuture;
 
 use super::names::{
     Name, {self},
 };
-use super::{End, Meant, PodPort, Protocol, ServicePort, Via, endpoints, no_such_host};
+use super::{End, Meant, PodPort, Protocol, ServicePort, Via, endpoints};
 use crate::DataPlane;
 use crate::dns::names::CLUSTER_DOMAIN;
 
@@ -49,7 +49,7 @@ pub fn dial_from_host<'a>(
                     Meant::Address((address, port).into(), End::Node)
                 }
                 None => {
-                    return Err(OpenError(format!(
+                    return Err(OpenError::other(format!(
                         "{address} is not the address of a Service or a pod"
                     )));
                 }
@@ -61,7 +61,7 @@ pub fn dial_from_host<'a>(
                 return super::open(
                     plane,
                     &End::Node,
-                    &endpoint.ok_or_else(|| no_such_host(&to.host))?,
+                    &endpoint.ok_or_else(|| OpenError::no_such_host(&to.host))?,
                 )
                 .await;
             }
@@ -89,14 +89,17 @@ fn named_pod(view: &View, to: &Destination) -> Result<PodPort, OpenError> {
         .and_then(|pod| pod.rsplit_once('.'))
     else {
         let forms = "name a Service as NAME or NAME.NAMESPACE, and a pod as NAME.NAMESPACE.pod";
-        return Err(OpenError(format!("{}: {forms}", no_such_host(&to.host))));
+        return Err(OpenError::new(
+            OpenErrorKind::NoSuchHost,
+            format!("{}: {forms}", OpenError::no_such_host(&to.host)),
+        ));
     };
     match super::pod(view, namespace, name) {
-        None => Err(OpenError(format!(
+        None => Err(OpenError::other(format!(
             "pod {name:?} is not in the namespace {namespace:?}"
         ))),
         Some((node, _)) if node.is_empty() => {
-            Err(OpenError(format!("pod {name:?} has no node yet")))
+            Err(OpenError::other(format!("pod {name:?} has no node yet")))
         }
         Some((node, pod)) => Ok(PodPort::of(node, pod, to.port, Protocol::Tcp)),
     }

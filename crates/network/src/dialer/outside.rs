@@ -5,8 +5,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use coracle_api::Uid;
-use coracle_outbound::{ConnectError, Reach, Route, Scheme};
-use coracle_runtime::{ByteStream, Destination, OpenError};
+use coracle_outbound::{ConnectError, ProxyError, Reach, Route, Scheme};
+use coracle_runtime::{ByteStream, Destination, OpenError, OpenErrorKind};
 use coracle_store::View;
 use tokio_util::compat::TokioAsyncReadCompatExt as _;
 
@@ -26,7 +26,24 @@ pub(crate) enum OutsideError {
 
 impl From<OutsideError> for OpenError {
     fn from(error: OutsideError) -> Self {
-        Self(error.to_string())
+        match error {
+            OutsideError::Connect(error) => Self::new(kind_of(&error), error.to_string()),
+            OutsideError::Policy(error) => error,
+        }
+    }
+}
+
+fn kind_of(error: &ConnectError) -> OpenErrorKind {
+    match error {
+        ConnectError::NoSuchHost(_) => OpenErrorKind::NoSuchHost,
+        ConnectError::Restricted(_) => OpenErrorKind::Unreachable,
+        ConnectError::Refused(_) => OpenErrorKind::Refused,
+        ConnectError::Timeout(_) | ConnectError::Proxy(ProxyError::Timeout) => {
+            OpenErrorKind::TimedOut
+        }
+        ConnectError::Io(_, error) => error.kind().into(),
+        ConnectError::Proxy(ProxyError::Connect(error)) => kind_of(error),
+        ConnectError::Proxy(_) => OpenErrorKind::Other,
     }
 }
 

@@ -25,7 +25,7 @@ impl World {
         let refuses = self.refusing.contains(&pod.to_string());
         Box::pin(async move {
             if refuses {
-                return Err(OpenError("connection refused".into()));
+                return Err(OpenError::refused("connection refused"));
             }
             let (ours, theirs) = duplex(64);
             theirs
@@ -126,7 +126,7 @@ async fn reached(plane: &Arc<DataPlane>) -> String {
             stream.compat().read_to_string(&mut said).await.unwrap();
             said
         }
-        Err(error) => error.0,
+        Err(error) => error.message,
     }
 }
 
@@ -173,7 +173,7 @@ async fn a_connection_to_a_pod_of_a_fake_node_fails_with_that_cause() {
     ] {
         let target = PodPort::of(name.into(), "a".into(), 80, Protocol::Tcp);
         let error = dial_pod_here(&plane, &target).await.err().unwrap();
-        assert!(error.0.ends_with(cause), "{}", error.0);
+        assert!(error.message.ends_with(cause), "{}", error.message);
     }
 }
 
@@ -244,7 +244,7 @@ async fn the_service_of_the_api_server_leads_to_its_socket() {
         .err()
         .unwrap();
     assert_eq!(
-        refused.0,
+        refused.message,
         "connection refused: the API server has no socket"
     );
 }
@@ -270,7 +270,7 @@ async fn connections_to_a_stopped_deployment_are_held_in_bounded_number_and_time
             .unwrap();
         (
             began.elapsed().as_secs(),
-            error.0.rsplit(": ").next().unwrap().to_owned(),
+            error.message.rsplit(": ").next().unwrap().to_owned(),
         )
     };
     let mut refusals = futures_util::future::join_all((0..1025).map(|_| refusal(80))).await;
@@ -301,5 +301,5 @@ async fn an_endpoint_slice_does_not_lead_the_node_to_a_metadata_service() {
         .await
         .err()
         .unwrap();
-    assert!(refused.0.contains("no pod may connect"), "{refused}");
+    assert!(refused.message.contains("no pod may connect"), "{refused}");
 }

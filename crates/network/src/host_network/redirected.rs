@@ -226,7 +226,7 @@ fn meant_for(stream: &TcpStream) -> Option<SocketAddr> {
 
 async fn dial(plane: &Arc<DataPlane>, from: IpAddr, to: SocketAddr) -> Option<ByteStream> {
     let dialed = if !may_enter(plane, to.ip()) {
-        Err(OpenError("the address is outside the cluster".into()))
+        Err(OpenError::other("the address is outside the cluster"))
     } else if is_dns(plane, to) {
         Ok(dns::connect(plane))
     } else {

@@ -85,7 +85,7 @@ impl<'a> Hold<'a> {
         let changed = views.wait_for(|view| last_changes(view) != self.seen);
         match tokio::time::timeout_at(deadline, changed).await {
             Ok(Ok(_)) if Instant::now() < deadline => Ok(()),
-            Ok(Err(_)) => Err(OpenError("the cluster has stopped".into())),
+            Ok(Err(_)) => Err(OpenError::other("the cluster has stopped")),
             _ => Err(self.refused(&format!("no pod became ready within {HOLD_MAX:?}"))),
         }
     }
@@ -100,7 +100,7 @@ impl<'a> Hold<'a> {
     }
 
     fn refused(&self, why: &str) -> OpenError {
-        OpenError(format!(
+        OpenError::refused(format!(
             "service {:?}: connect: connection refused: {why}",
             self.service.name
         ))

@@ -107,7 +107,7 @@ impl Flows {
         let flows = self.clone();
         let closed = closed.clone();
         let carrying = async move {
-            let (stream, gone) = way.await.map_err(|error| io::Error::other(error.0))?;
+            let (stream, gone) = way.await.map_err(|error| io::Error::other(error.message))?;
             tokio::select! {
                 carried = carry(stream, &socket, ends.0, datagrams) => carried,
                 () = gone => Ok(()),

@@ -310,7 +310,7 @@ impl Target {
         let to = PodPort::of(self.node.clone(), self.uid.clone(), port, Protocol::Tcp).inside();
         dialer::dial_pod_here(&self.plane, &to)
             .await
-            .map_err(|error| error.0)
+            .map_err(|error| error.message)
     }
 }
 

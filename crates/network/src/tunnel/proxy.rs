@@ -205,7 +205,7 @@ pub(crate) async fn send(
 
 async fn dial(plane: &Arc<DataPlane>, target: &Target) -> Result<(ByteStream, String), Status> {
     let view = plane.view();
-    let refused = |error: coracle_runtime::OpenError| unreachable(&error.0);
+    let refused = |error: coracle_runtime::OpenError| unreachable(&error.message);
     if target.resource == "services" {
         let to = service_port(plane, target)?;
         let host = format!("{}.{}.svc:{}", target.name, target.namespace, to.port);

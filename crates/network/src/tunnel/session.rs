@@ -226,7 +226,7 @@ async fn open(plane: &DataPlane, node: &str, session: SessionSpec) -> Result<Ses
     runtime
         .session(session)
         .await
-        .map_err(|OpenError(why)| failed(&why))
+        .map_err(|error| failed(&error.message))
 }
 
 /// A session over numbered channels.
@@ -471,7 +471,7 @@ async fn join(
             biased;
             // kubectl takes an end without a status for success.
             () = shutdown.cancelled() => {
-                let stopped = last_word.tell(Err(OpenError("the member stops, and the command may not have finished".into())));
+                let stopped = last_word.tell(Err(OpenError::other("the member stops, and the command may not have finished")));
                 let _ = tokio::time::timeout(STOP_WAIT, outgoing.send(frame(Channel::Error, &stopped, true))).await;
                 return;
             }
@@ -556,7 +556,7 @@ fn status(exit: Result<i32, OpenError>) -> Value {
             "message": format!("command terminated with non-zero exit code: exit status {code}"),
             "details": {"causes": [{"reason": "ExitCode", "message": code.to_string()}]},
         }),
-        Err(OpenError(why)) => json!({
+        Err(OpenError { message: why, .. }) => json!({
             "metadata": {}, "status": "Failure", "reason": "InternalError", "code": 500,
             "message": format!("Internal error occurred: {why}"), "details": {"causes": [{"message": why}]},
         }),
@@ -579,7 +579,7 @@ mod tests {
             json!({"metadata": {}, "status": "Success"})
         );
         assert_eq!(
-            super::status(Err(OpenError("gone".into())))["reason"],
+            super::status(Err(OpenError::other("gone")))["reason"],
             "InternalError"
         );
     }

@@ -435,7 +435,7 @@ async fn join(wasm: &WasmRuntime, spec: StreamSpec, client: accept::Connection) 
             let guest = wasm
                 .open(spec)
                 .await
-                .map_err(|error| io::Error::other(error.0))?;
+                .map_err(|error| io::Error::other(error.message))?;
             both_ways(client.compat(), guest.compat()).await
         }
     }

@@ -37,7 +37,7 @@ impl Host {
     fn data_plane(&self) -> Result<Arc<DataPlane>, OpenError> {
         self.data_plane
             .upgrade()
-            .ok_or_else(|| OpenError("the node is stopping".into()))
+            .ok_or_else(|| OpenError::other("the node is stopping"))
     }
 }
 
@@ -139,7 +139,7 @@ impl RuntimeHost for Host {
                     coracle_node::Input::Runtime(event),
                 ));
             };
-            let plane = plane.map_err(|error| KeyValueError::Other(error.0))?;
+            let plane = plane.map_err(|error| KeyValueError::Other(error.message))?;
             store.answer(&plane, (&from, &bucket), &call, warn).await
         })
     }
@@ -147,7 +147,7 @@ impl RuntimeHost for Host {
     fn check_imports(&self, pod: &Uid, interfaces: &[String]) -> Result<(), String> {
         let view = self
             .data_plane()
-            .map_err(|error| error.0)?
+            .map_err(|error| error.message)?
             .views
             .borrow()
             .clone();

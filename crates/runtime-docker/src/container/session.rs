@@ -40,7 +40,7 @@ enum Terminal {
 
 /// Opens a session with the instance of a container that runs.
 pub(crate) async fn open(shared: &Arc<Shared>, spec: SessionSpec) -> Result<Session, OpenError> {
-    let docker = shared.engine.client().map_err(OpenError)?;
+    let docker = shared.engine.client().map_err(OpenError::other)?;
     let (_, tracked) = running(shared, &spec)?;
     match &spec.kind {
         SessionKind::Exec(command) => exec(&docker, &tracked, &spec, command).await,
@@ -58,11 +58,11 @@ fn running(shared: &Shared, spec: &SessionSpec) -> Result<(ContainerId, Tracked)
 }
 
 fn not_running(spec: &SessionSpec) -> OpenError {
-    OpenError(format!("container {:?} is not running", spec.container))
+    OpenError::other(format!("container {:?} is not running", spec.container))
 }
 
 fn failed(error: bollard::errors::Error) -> OpenError {
-    OpenError(sentence(&error))
+    OpenError::other(sentence(&error))
 }
 
 async fn exec(
@@ -93,7 +93,7 @@ async fn exec(
         .await
         .map_err(failed)?
     else {
-        return Err(OpenError("Docker did not attach to the command".into()));
+        return Err(OpenError::other("Docker did not attach to the command"));
     };
     let client = docker.clone();
     let id = made.id.clone();
@@ -106,7 +106,7 @@ async fn exec(
         Terminal::Exec(made.id),
         &mut ended,
     );
-    let over = ended.ok_or_else(|| OpenError("the session has no end".into()))?;
+    let over = ended.ok_or_else(|| OpenError::other("the session has no end"))?;
     session.exit = Box::pin(async move { exec_exit(&client, &id, over).await });
     Ok(session)
 }
@@ -124,7 +124,7 @@ async fn exec_exit(
             return found
                 .exit_code
                 .map(|code| code as i32)
-                .ok_or_else(|| OpenError("the command did not begin".into()));
+                .ok_or_else(|| OpenError::other("the command did not begin"));
         }
         // Its output may be closed while it runs on.
         tokio::time::sleep(std::time::Duration::from_millis(20)).await;
@@ -168,8 +168,8 @@ async fn attach(
                 Ok(code as i32)
             }
             Some(Err(error)) => Err(failed(error)),
-            None => Err(OpenError(
-                "Docker did not say how the container ended".into(),
+            None => Err(OpenError::other(
+                "Docker did not say how the container ended",
             )),
         }
     });
@@ -284,6 +284,6 @@ mod tests {
     async fn an_attach_to_a_container_that_has_just_exited_is_refused() {
         attach_to(r#"{"Running":true}"#).await.unwrap();
         let refusal = attach_to(r#"{"Running":false}"#).await.unwrap_err();
-        assert_eq!(refusal.0, r#"container "main" is not running"#);
+        assert_eq!(refusal.message, r#"container "main" is not running"#);
     }
 }

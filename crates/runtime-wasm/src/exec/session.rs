@@ -46,7 +46,7 @@ const NOT_FOUND: i32 = 127;
 pub(crate) fn open(shared: &Arc<Shared>, spec: &SessionSpec) -> Result<Session, OpenError> {
     let container = shared
         .running_container(&spec.pod, &spec.container)
-        .ok_or_else(|| OpenError(format!("container not found ({:?})", spec.container)))?;
+        .ok_or_else(|| OpenError::other(format!("container not found ({:?})", spec.container)))?;
     // `kubectl cp` needs `tar` and `test` even in a container of that name.
     let own = program_of(&container.environment.surroundings.args);
     let is_own = |command: &[String]| program_of(command) == own && !matches!(own, "tar" | "test");
@@ -145,15 +145,15 @@ fn exec(
     let code = container.program.code();
     let Some(entry) = code
         .entry()
-        .map_err(OpenError)?
+        .map_err(OpenError::other)?
         .filter(|_| container.application.is_none())
     else {
         let why = "the container's program only serves HTTP or calls: it exports no wasi:cli/run that a command could be given to";
-        return Err(OpenError(format!("{why}. {OFFER}")));
+        return Err(OpenError::other(format!("{why}. {OFFER}")));
     };
     let permit = shared.instances.try_acquire();
     let permit =
-        permit.ok_or_else(|| OpenError("the node runs as many Wasm instances as it may".into()))?;
+        permit.ok_or_else(|| OpenError::other("the node runs as many Wasm instances as it may"))?;
     let stdin = Flow::default();
     let stdout = Flow::default();
     let stderr = Flow::default();
@@ -188,7 +188,7 @@ fn exec(
     };
     let store = environment
         .store(&code, &container.account, shared)
-        .map_err(|error| OpenError(format!("{error:#}")))?;
+        .map_err(|error| OpenError::other(format!("{error:#}")))?;
     let guest = async move {
         let _permit = permit;
         container::enter(entry, store).await
@@ -214,7 +214,7 @@ fn exec(
                     }
                     Ok(exit::of(&result).code)
                 }
-                Err(error) => Err(OpenError(format!("the runtime failed: {error}"))),
+                Err(error) => Err(OpenError::other(format!("the runtime failed: {error}"))),
             },
             // With its container's program it ends itself, as processes do.
             ending = container::asked(&container, container.ended_by()) => {
@@ -240,9 +240,9 @@ fn exec(
         stderr: spec.stderr.then(|| Box::pin(FromGuest(stderr)) as _),
         resize: resize(spec),
         exit: Box::pin(async move {
-            (&mut watched.0)
-                .await
-                .unwrap_or_else(|error| Err(OpenError(format!("the runtime failed: {error}"))))
+            (&mut watched.0).await.unwrap_or_else(|error| {
+                Err(OpenError::other(format!("the runtime failed: {error}")))
+            })
         }),
     })
 }
@@ -298,7 +298,7 @@ fn tool_session(container: &Arc<Container>, tool: Tool, spec: &SessionSpec) -> S
         resize: resize(spec),
         exit: Box::pin(async move {
             run.await
-                .map_err(|error| OpenError(format!("the runtime failed: {error}")))
+                .map_err(|error| OpenError::other(format!("the runtime failed: {error}")))
         }),
     }
 }
@@ -370,7 +370,7 @@ pub(crate) async fn probe(
             "command timed out after {}s",
             timeout.as_secs_f64()
         )),
-        Ok(Err(error)) => ProbeResult::Error(error.0),
+        Ok(Err(error)) => ProbeResult::Error(error.message),
         Ok(Ok((_, 0))) => ProbeResult::Success,
         Ok(Ok((output, code))) if output.trim().is_empty() => {
             ProbeResult::Failure(format!("command terminated with exit code {code}"))

@@ -18,7 +18,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use coracle_api::Uid;
-use coracle_runtime::{OpenError, RuntimeHost};
+use coracle_runtime::{OpenError, OpenErrorKind, RuntimeHost};
 use wasmtime::component::{HasData, Resource, ResourceTable};
 
 use crate::container::platform::Platform;
@@ -142,14 +142,13 @@ pub(crate) enum Fault {
 
 impl From<&OpenError> for Fault {
     fn from(error: &OpenError) -> Self {
-        let says = |words: &str| error.0.contains(words);
-        match () {
-            () if says("i/o timeout") || says("timed out") => Self::Timeout,
-            () if says("no route to host") || says("unreachable") || says("not reachable") => {
-                Self::Unreachable
+        match error.kind {
+            OpenErrorKind::TimedOut => Self::Timeout,
+            OpenErrorKind::Unreachable => Self::Unreachable,
+            OpenErrorKind::TooManyOpenFiles => Self::TooMany,
+            OpenErrorKind::Refused | OpenErrorKind::NoSuchHost | OpenErrorKind::Other => {
+                Self::Refused
             }
-            () if says("out of open files") => Self::TooMany,
-            () => Self::Refused,
         }
     }
 }

@@ -111,12 +111,12 @@ impl RuntimeHost for Host {
             return Box::pin(async move {
                 gate.reached.add_permits(1);
                 let _ = gate.opened.acquire().await;
-                Err(OpenError("connection refused".to_owned()))
+                Err(OpenError::refused("connection refused"))
             });
         }
         Box::pin(async move {
             runtime
-                .ok_or_else(|| OpenError("no runtime".to_owned()))?
+                .ok_or_else(|| OpenError::other("no runtime"))?
                 .open(spec)
                 .await
         })
@@ -131,8 +131,8 @@ impl RuntimeHost for Host {
                 port: to.port(),
                 from,
             }),
-            None => Box::pin(std::future::ready(Err(OpenError(
-                "no route to host".to_owned(),
+            None => Box::pin(std::future::ready(Err(OpenError::unreachable(
+                "no route to host",
             )))),
         }
     }
@@ -152,7 +152,7 @@ impl RuntimeHost for Host {
         let found = match name {
             "other.test" => Ok(vec![OTHER_ADDRESS]),
             "localhost" => Ok(vec![Ipv4Addr::LOCALHOST.into()]),
-            _ => Err(OpenError(format!("lookup {name}: no such host"))),
+            _ => Err(OpenError::no_such_host(name)),
         };
         Box::pin(std::future::ready(found))
     }

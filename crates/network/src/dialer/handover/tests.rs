@@ -97,7 +97,7 @@ fn connection() -> (ServiceStream, Endpoint, Endpoint) {
             .lock()
             .unwrap()
             .take()
-            .ok_or_else(|| OpenError("nobody is ready".into()));
+            .ok_or_else(|| OpenError::other("nobody is ready"));
         Box::pin(std::future::ready(next)) as Connecting
     };
     (ServiceStream::new(first, Box::new(redial)), one, two)

@@ -11,7 +11,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_api::Uid;
 use coracle_http::headers::has_grpc_content_type;
-use coracle_runtime::{Destination, HttpConnectError, HttpConnection, OpenError, RuntimeHost};
+use coracle_runtime::{
+    Destination, HttpConnectError, HttpConnection, OpenError, OpenErrorKind, RuntimeHost,
+};
 use futures_util::future::BoxFuture;
 use http::uri::Scheme;
 use http::{Request, Response, Uri, header};
@@ -31,7 +33,6 @@ use wasmtime_wasi_http::{Error, RequestOptions, WasiBody};
 use crate::cpu::placement::Spawner;
 use crate::network::pipe::Inside;
 use crate::open_files::{OpenFiles, Permit};
-use crate::wasi::sockets::Fault;
 
 /// How long each part of a request may take where the guest sets no limit: wasmtime's own default.
 const TIMEOUT: Duration = Duration::from_mins(10);
@@ -236,12 +237,12 @@ fn failure(error: &legacy::Error) -> Failure {
 }
 
 fn open_error(error: &OpenError) -> Error {
-    match Fault::from(error) {
-        _ if error.0.contains("no such host") => Error::DnsError {
-            rcode: Some(error.0.clone()),
+    match error.kind {
+        OpenErrorKind::NoSuchHost => Error::DnsError {
+            rcode: Some(error.message.clone()),
             info_code: None,
         },
-        Fault::TooMany => Error::ConnectionLimitReached,
+        OpenErrorKind::TooManyOpenFiles => Error::ConnectionLimitReached,
         _ => Error::ConnectionRefused,
     }
 }
@@ -284,9 +285,10 @@ impl tower::Service<Uri> for Dialer {
             connections,
         } = self.clone();
         Box::pin(async move {
-            let failed = |error: &dyn ToString| OpenError(error.to_string());
-            let (to, is_tls) = destination(&uri).ok_or_else(|| failed(&"no such host"))?;
-            let descriptor = files.acquire().map_err(|error| failed(&error))?;
+            let failed = |error: &dyn ToString| OpenError::other(error.to_string());
+            let (to, is_tls) = destination(&uri)
+                .ok_or_else(|| OpenError::new(OpenErrorKind::NoSuchHost, "no such host"))?;
+            let descriptor = files.acquire().map_err(OpenError::from)?;
             // hyper finishes a dial whose request took another connection, so the dial needs its
             // own bound.
             let connecting = host.connect_http(&pod, to, is_tls);

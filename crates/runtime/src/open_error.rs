@@ -1,0 +1,117 @@
+//! The error of a connection or a session that cannot be opened.
+
+use std::io;
+
+/// Why a stream cannot be opened.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
+pub struct OpenError {
+    /// The cause, from which runtimes choose the error code that a guest sees.
+    pub kind: OpenErrorKind,
+    /// The text for the client. Where Go has a message for the cause, it uses Go's words.
+    pub message: String,
+}
+
+/// The cause of an [`OpenError`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OpenErrorKind {
+    /// Nothing listens at the port, a Service has no endpoints, or a policy forbids the connection.
+    Refused,
+    /// There is no route to the address, or to the pod's node.
+    Unreachable,
+    /// The destination did not answer in time.
+    TimedOut,
+    /// The name has no address.
+    NoSuchHost,
+    /// The pod has used up its share of file descriptors.
+    TooManyOpenFiles,
+    /// Any other cause.
+    Other,
+}
+
+impl OpenError {
+    /// An error of any kind.
+    pub fn new(kind: OpenErrorKind, message: impl Into<String>) -> Self {
+        Self {
+            kind,
+            message: message.into(),
+        }
+    }
+
+    /// An error of the kind [`OpenErrorKind::Refused`].
+    pub fn refused(message: impl Into<String>) -> Self {
+        Self::new(OpenErrorKind::Refused, message)
+    }
+
+    /// An error of the kind [`OpenErrorKind::Unreachable`].
+    pub fn unreachable(message: impl Into<String>) -> Self {
+        Self::new(OpenErrorKind::Unreachable, message)
+    }
+
+    /// An error of the kind [`OpenErrorKind::TimedOut`].
+    pub fn timed_out(message: impl Into<String>) -> Self {
+        Self::new(OpenErrorKind::TimedOut, message)
+    }
+
+    /// The error for a name without an address.
+    pub fn no_such_host(name: &str) -> Self {
+        Self::new(
+            OpenErrorKind::NoSuchHost,
+            format!("lookup {name}: no such host"),
+        )
+    }
+
+    /// An error of the kind [`OpenErrorKind::Other`].
+    pub fn other(message: impl Into<String>) -> Self {
+        Self::new(OpenErrorKind::Other, message)
+    }
+
+    /// The error that another member reported when it dialed one of its pods.
+    ///
+    /// The peer protocol carries only the message, so the kind is recovered from the words below.
+    /// They are part of that protocol: members of other versions send them and look for them.
+    pub fn from_peer(message: String) -> Self {
+        const WORDS: [(&str, OpenErrorKind); 7] = [
+            ("i/o timeout", OpenErrorKind::TimedOut),
+            ("timed out", OpenErrorKind::TimedOut),
+            ("no route to host", OpenErrorKind::Unreachable),
+            ("unreachable", OpenErrorKind::Unreachable),
+            ("not reachable", OpenErrorKind::Unreachable),
+            ("out of open files", OpenErrorKind::TooManyOpenFiles),
+            ("connection refused", OpenErrorKind::Refused),
+        ];
+        let kind = WORDS
+            .into_iter()
+            .find(|(words, _)| message.contains(words))
+            .map_or(OpenErrorKind::Other, |(_, kind)| kind);
+        Self { kind, message }
+    }
+}
+
+impl From<io::ErrorKind> for OpenErrorKind {
+    fn from(kind: io::ErrorKind) -> Self {
+        match kind {
+            io::ErrorKind::ConnectionRefused => Self::Refused,
+            io::ErrorKind::HostUnreachable | io::ErrorKind::NetworkUnreachable => Self::Unreachable,
+            io::ErrorKind::TimedOut => Self::TimedOut,
+            _ => Self::Other,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_kind_of_a_peers_error_is_recovered_from_its_message() {
+        for sent in [
+            OpenError::refused("dial tcp 10.42.0.7:80: connect: connection refused"),
+            OpenError::timed_out("dial tcp 10.42.0.7:80: i/o timeout"),
+            OpenError::unreachable("node \"a\" is not reachable from here"),
+            OpenError::other("dial tcp 10.42.0.7:80: connect: too many connections"),
+        ] {
+            assert_eq!(OpenError::from_peer(sent.message.clone()), sent);
+        }
+    }
+}
