@@ -97,7 +97,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("coracle-http", &[]),
     (
         "coracle-images",
-        &["base", "disk", "os", "outbound", "runtime"],
+        &["api", "base", "disk", "os", "outbound", "runtime"],
     ),
     (
         "coracle-key-value",

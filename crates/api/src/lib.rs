@@ -19,6 +19,7 @@ pub mod name;
 mod object;
 pub mod openapi;
 pub mod patch;
+pub mod phrases;
 pub mod quantity;
 pub mod registry;
 mod request;

@@ -76,8 +76,10 @@ impl std::error::Error for CompileError {}
 /// The reason why an evaluation has no result.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Error {
-    /// The expression failed: `no such key: x`, `no such overload`, `division by zero`.
+    /// The expression failed: `no such key: x`, `division by zero`.
     Failed(String),
+    /// An operator or a function got values of types that it does not take.
+    NoOverload,
     /// The evaluation exceeded [`CALL_COST_MAX`](crate::CALL_COST_MAX) or the limit on memory.
     CostLimit,
     /// The evaluation cost more than the rest of the caller's budget.
@@ -88,6 +90,7 @@ impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Failed(text) => text,
+Self::NoOverload => "no such overload",
             Self::CostLimit => "operation cancelled: actual cost limit exceeded",
             Self::OutOfBudget => {
                 "validation failed due to running out of cost budget, no further validation rules will be run"

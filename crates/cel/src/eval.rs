@@ -116,6 +116,7 @@ impl<'a> Activation<'a> {
         rest.ok_or(Error::OutOfBudget)?;
         result.map_err(|fault| match fault {
             Fault::Failed(message) => Error::Failed(message.to_owned()),
+            Fault::NoOverload => Error::NoOverload,
             Fault::Limit => Error::CostLimit,
         })
     }
@@ -228,6 +229,11 @@ impl<'a> Activation<'a> {
             Fault::Failed(message) => fault!(
                 m,
                 "composited variable {name:?} fails to evaluate: {message}"
+            ),
+            Fault::NoOverload => fault!(
+                m,
+                "composited variable {name:?} fails to evaluate: {}",
+                Error::NoOverload
             ),
             Fault::Limit => Fault::Limit,
         });

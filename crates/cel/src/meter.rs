@@ -22,11 +22,13 @@ pub(crate) const BYTES_PER_STEP: usize = 32;
 pub(crate) enum Fault<'a> {
     /// An error of the language, which `&&` and `||` may absorb.
     Failed(&'a str),
+    /// An operator or a function got values of the wrong types. It may be absorbed too.
+    NoOverload,
     /// A limit ends the evaluation.
     Limit,
 }
 
-pub(crate) const NO_OVERLOAD: Fault<'static> = Fault::Failed("no such overload");
+pub(crate) const NO_OVERLOAD: Fault<'static> = Fault::NoOverload;
 
 pub(crate) type Outcome<'a, T = Val<'a>> = Result<T, Fault<'a>>;
 

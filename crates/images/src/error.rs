@@ -3,6 +3,8 @@
 use std::io;
 use std::path::PathBuf;
 
+use coracle_api::phrases::NOT_WEBASSEMBLY;
+
 /// Why the store cannot be opened, or an image not be read, kept or removed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -42,7 +44,7 @@ pub enum Error {
         reason: &'static str,
     },
     /// The bytes are no WebAssembly.
-    #[error("image {name:?} is not WebAssembly: {reason}")]
+    #[error("image {name:?} is {NOT_WEBASSEMBLY}: {reason}")]
     NotWasm {
         /// The name as given.
         name: String,

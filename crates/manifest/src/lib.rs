@@ -197,7 +197,7 @@ impl Manifest {
     fn add_text(&mut self, bytes: &[u8], file: Option<Arc<Path>>) -> Result<(), Error> {
         let at = |document, position| Location::new(file.clone(), document, position);
         let documents = yaml::documents(bytes).map_err(|error| {
-            invalid(error.message).at(Some(at(
+            invalid(error.problem.to_string()).at(Some(at(
                 error.document,
                 Position {
                     line: error.line,

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_api::cluster::images::{ClusterImage, IMAGES, ImageVersion};
+use coracle_api::phrases::{NO_NODE_SENT_IMAGE, NOT_WEBASSEMBLY, OTHER_ARCHITECTURE};
 use coracle_engine::Published as _;
 use coracle_engine::member_controller::{
     Context, ImageCall, ImageCopies, ImageStep, LocalImage, Occasion, compare_image, ready_nodes,
@@ -589,7 +590,9 @@ impl Copies {
             .iter()
             .find(|store| store.holds_containers() == version.architecture.is_some());
         let store = store
-            .ok_or("the imported image is a container image, not WebAssembly, and this node has no Docker Engine")?;
+            .ok_or_else(|| {
+            format!("the imported image is a container image, {NOT_WEBASSEMBLY}, and this node has no Docker Engine")
+        })?;
         let runtimes = ready_nodes(&self.link.replica.view(), own)
             .into_iter()
             .find(|(name, _)| name == own);
@@ -598,7 +601,7 @@ impl Copies {
             && !runtimes.runs(version)
         {
             return Err(format!(
-                "the imported image is for another architecture: {architecture}"
+                "the imported image is for {OTHER_ARCHITECTURE}: {architecture}"
             ));
         }
         let _permit = node
@@ -666,7 +669,7 @@ impl Copies {
             failures.join("; ")
         };
         Err(format!(
-            "the image was imported or built in the cluster, but no node sent it ({why})"
+            "the image was imported or built in the cluster, but {NO_NODE_SENT_IMAGE} ({why})"
         ))
     }
 }

@@ -15,6 +15,7 @@ use futures_util::StreamExt as _;
 
 use self::origin::Origin;
 use crate::engine::{is_missing, sentence};
+use crate::engine_errors::{is_other_platform, is_refusal, is_unknown_image, says_denied};
 use crate::sandbox_image;
 
 pub(crate) mod copy;
@@ -96,15 +97,13 @@ pub(crate) async fn pull(
     if let Err(error) = fetched {
         // Where the Engine does not say where an image came from, the registry's answer does.
         let built = there.filter(|found| {
-            is_unknown(&error)
+            is_unknown_image(&error)
                 && origin::of(image, found, &docker.client_version()) == Origin::Unknown
                 && !found.id.as_deref().is_some_and(|id| known.has(id))
         });
         return match built {
             Some(found) => Ok(info(image, &found, None)),
-            None if error.contains("no matching manifest")
-                || error.contains("no match for platform") =>
-            {
+            None if is_other_platform(&error) => {
                 Err(ImageError::OtherKind(RuntimeKind::Container, error))
             }
             None => Err(ImageError::Pull(with_way_out(image, &denied(image, error)))),
@@ -154,26 +153,6 @@ async fn fetch(docker: &Docker, image: &str, login: Option<&Login>) -> Result<()
     }
 }
 
-/// Whether a registry refused access, as Docker words it.
-fn is_refusal(error: &str) -> bool {
-    [
-        "unauthorized",
-        "denied",
-        "no basic auth credentials",
-        "authentication required",
-    ]
-    .iter()
-    .any(|word| error.contains(word))
-}
-
-/// Whether a registry does not know an image, as far as it tells a client that it refused.
-fn is_unknown(error: &str) -> bool {
-    is_refusal(error)
-        || ["not found", "manifest unknown", "name unknown"]
-            .iter()
-            .any(|words| error.contains(words))
-}
-
 /// Adds advice to the error for an image that no registry has.
 fn with_way_out(image: &str, error: &str) -> String {
     let names_registry = image
@@ -191,7 +170,7 @@ fn with_way_out(image: &str, error: &str) -> String {
 
 /// Why an image was not pulled. Docker says of some refusals only which word of HTTP was missing.
 fn denied(image: &str, error: String) -> String {
-    if is_refusal(&error) && !error.contains("denied") {
+    if is_refusal(&error) && !says_denied(&error) {
         return format!(
             "pull access denied for {image}, repository does not exist or may require authorization: {error}"
         );

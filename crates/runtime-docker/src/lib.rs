@@ -17,6 +17,7 @@ mod cgroup;
 mod container;
 mod datagrams;
 mod engine;
+mod engine_errors;
 #[cfg(test)]
 mod fake_engine;
 mod helper;

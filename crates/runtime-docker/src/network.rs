@@ -11,6 +11,7 @@ use bollard::query_parameters::{InspectNetworkOptions, ListNetworksOptions};
 use futures_util::future::BoxFuture;
 
 use crate::engine::{Engine, is_missing, sentence};
+use crate::engine_errors::is_overlapping_range;
 use crate::options::DockerOptions;
 use crate::owner::Life;
 use crate::{labels, sweep};
@@ -49,7 +50,7 @@ pub(crate) async fn ensure(docker: &Docker, options: &DockerOptions) -> Result<(
     }
     match docker.create_network(request(options)).await {
         Ok(_) => Ok(()),
-        Err(Error::DockerResponseServerError { message, .. }) if message.contains("overlaps") => {
+        Err(Error::DockerResponseServerError { message, .. }) if is_overlapping_range(&message) => {
             if !give_way(docker, options).await {
                 let range = options.subnet().0;
                 let node = &options.node;
@@ -104,7 +105,7 @@ pub fn reserve(
             match made {
                 Ok(_) => return Some(range),
                 Err(Error::DockerResponseServerError { message, .. })
-                    if message.contains("overlap") => {}
+                    if is_overlapping_range(&message) => {}
                 Err(error) => {
                     tracing::debug!(error = sentence(&error), "no range is reserved");
                     return None;

@@ -18,6 +18,7 @@ use futures_util::StreamExt as _;
 use tokio::sync::watch;
 
 use crate::engine::{is_missing, pause, sentence};
+use crate::engine_errors::is_being_removed;
 use crate::shared::{Shared, State, Tracked, lost};
 use crate::{labels, sweep};
 
@@ -210,7 +211,7 @@ pub(crate) async fn remove(docker: &Docker, id: &str) -> bool {
             // Another request may remove it at this moment.
             let error = sentence(&error);
             tracing::debug!(container = id, error, "a container is not removed yet");
-            error.contains("is already in progress")
+            is_being_removed(&error)
         }
     }
 }

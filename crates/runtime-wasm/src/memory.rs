@@ -10,6 +10,7 @@ use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
+use coracle_api::phrases::NODE_MEMORY;
 use coracle_runtime::{Limits, check_memory_limit};
 use wasmtime::{GcHeapOutOfMemory, ResourceLimiter};
 
@@ -99,14 +100,14 @@ pub(crate) enum MemoryExceeded {
     #[error("memory limit exceeded: the heap of the garbage collector is full and cannot double")]
     Heap,
     /// The limit of all guests of the node.
-    #[error("the node's {limit} bytes of memory for Wasm guests are used up")]
+    #[error("{NODE_MEMORY} {limit} bytes of memory for Wasm guests are used up")]
     Node {
         /// The node's limit in bytes.
         limit: u64,
     },
     /// The same, but another guest was killed to make room. A later try may succeed.
     #[error(
-        "the node's {limit} bytes of memory for Wasm guests are used up, and a killed guest still holds its part"
+        "{NODE_MEMORY} {limit} bytes of memory for Wasm guests are used up, and a killed guest still holds its part"
     )]
     Reclaiming {
         /// The node's limit in bytes.

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use coracle_api::Uid;
 use coracle_api::annotations::interfaces::{ImageImports, label};
+use coracle_api::phrases::IMPORT_AGAIN;
 use coracle_images::{Fetcher, Image, ImageStore};
 use coracle_runtime::{
     ContainerId, DiskUse, ImageError, ImageInfo, Login, PullId, PullPolicy, RuntimeEvent,
@@ -93,9 +94,7 @@ impl Shared {
             }) => {
                 // A registry may have an unrelated image of an imported one's name.
                 if image.manifest.is_none() || policy == PullPolicy::Never {
-                    return Err(ImageError::Pull(format!(
-                        "{damage}; import the image again"
-                    )));
+                    return Err(ImageError::Pull(format!("{damage}; {IMPORT_AGAIN}")));
                 }
                 tracing::warn!(
                     image = image.name,

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use coracle_api::json::items;
+use coracle_api::phrases;
 use coracle_api::resources::SERVICE_ACCOUNTS;
 use coracle_api::typed::{
     Container, ContainerStateTerminated, ContainerStateWaiting, ContainerStatus, Event, Pod,
@@ -245,18 +246,18 @@ impl Examined<'_> {
             )
         } else if says(&["invalid reference"]) {
             ("has an invalid name", "Correct the image's name.")
-        } else if says(&["import the image again"]) {
+        } else if says(&[phrases::IMPORT_AGAIN]) {
             (
                 "is damaged on the node, which found no other copy",
                 "Import the image again.",
             )
-        } else if says(&["no node sent it"]) {
+        } else if says(&[phrases::NO_NODE_SENT_IMAGE]) {
             (
                 "was imported or built on another node, which cannot send it",
                 "Start a node that has the image.",
             )
         } else if says(&[
-            "another architecture",
+            phrases::OTHER_ARCHITECTURE,
             "no matching manifest",
             "no match for platform",
         ]) {
@@ -264,7 +265,7 @@ impl Examined<'_> {
                 "is not built for the node's architecture",
                 "Build it for that architecture, or run the pod on another node.",
             )
-        } else if says(&["not WebAssembly"]) {
+        } else if says(&[phrases::NOT_WEBASSEMBLY]) {
             (
                 "is not WebAssembly, and the node cannot run it",
                 "Start Docker Engine on the node, or use a WebAssembly image.",
@@ -464,7 +465,7 @@ impl Examined<'_> {
     fn ended(&self, end: ContainerStateTerminated<'_>) -> Finding {
         let name = self.name;
         match end.reason() {
-            "OOMKilled" if end.said().starts_with("the node's") => {
+            "OOMKilled" if end.said().starts_with(phrases::NODE_MEMORY) => {
                 Finding::failing(format!("Container {name} ran out of memory: {}.", end.said()))
                     .detail("The node ends the guest that is furthest above its memory request.")
                     .advise("Set resources.requests.memory to the program's need, or make the program use less.")

@@ -2,6 +2,7 @@
 
 use coracle_api::Fields;
 use coracle_api::annotations::scale_to_zero::ANNOTATION;
+use coracle_api::phrases::POD_WAITS;
 use coracle_api::resources::{JOBS, PODS, REPLICA_SETS};
 use coracle_api::typed::{AnyObject, CronJob, Event, Job, Pod, Workload};
 use serde_json::Value;
@@ -159,7 +160,7 @@ fn refusal(sight: &Sight<'_>, object: &Value) -> Option<Finding> {
         event?.said()
     };
     // A StatefulSet reports its own wait under the same reason, and has sent no request then.
-    if said.starts_with("Pod ") && said.split(' ').nth(2) == Some("waits:") {
+    if said.starts_with("Pod ") && said.split(' ').nth(2) == Some(POD_WAITS) {
         let finding = Finding::waiting(format!("{said}."));
         return Some(finding.advise("The StatefulSet creates the pod when that object is gone."));
     }

@@ -66,7 +66,7 @@ impl Position {
 
 /// A text that is no YAML, or not the one document that was asked for.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("yaml: line {line}, column {column}: {message}")]
+#[error("yaml: line {line}, column {column}: {problem}")]
 pub struct YamlError {
     /// The document, from one. Empty documents do not count.
     pub document: usize,
@@ -74,20 +74,35 @@ pub struct YamlError {
     pub line: u64,
     /// The column, from one.
     pub column: u64,
-    /// The problem, on one line.
-    pub message: String,
+    /// What is wrong there.
+    pub problem: YamlProblem,
+}
+
+/// What is wrong with a YAML text. It displays as one line.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum YamlProblem {
+    /// [`parse`] found a second document.
+    #[error("the text has several documents")]
+    SeveralDocuments,
+    /// [`parse`] found this key twice in one mapping.
+    #[error("duplicate mapping key: {0}")]
+    DuplicateKey(String),
+    /// The text is malformed, or exceeds a limit.
+    #[error("{0}")]
+    Invalid(String),
 }
 
 impl YamlError {
-    /// The message of [`parse`] for a second document.
-    pub const SEVERAL: &str = "the text has several documents";
+    fn new(at: Position, message: impl Into<String>) -> Self {
+        Self::of(at, YamlProblem::Invalid(message.into()))
+    }
 
-    fn new(Position { line, column }: Position, message: impl Into<String>) -> Self {
+    fn of(Position { line, column }: Position, problem: YamlProblem) -> Self {
         Self {
             document: 1,
             line,
             column,
-            message: message.into(),
+            problem,
         }
     }
 }
@@ -135,7 +150,10 @@ pub fn parse(bytes: &[u8]) -> Result<Value, YamlError> {
         Duplicates::Refuse,
         &mut |document| match only.replace(document.value) {
             None => Ok(()),
-            Some(_) => Err(YamlError::new(document.source.start, YamlError::SEVERAL)),
+            Some(_) => Err(YamlError::of(
+                document.source.start,
+                YamlProblem::SeveralDocuments,
+            )),
         },
     )?;
     Ok(only.unwrap_or_default())

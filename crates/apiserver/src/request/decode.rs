@@ -327,7 +327,7 @@ fn from_yaml(body: &[u8]) -> Result<Value, Status> {
 /// The answer to a body that is not one YAML document.
 pub(crate) fn not_yaml(error: &yaml::YamlError) -> Status {
     let advice = "; this path takes one object, and POST /coracle/v1/apply takes a whole file";
-    let advice = if error.message == yaml::YamlError::SEVERAL {
+    let advice = if error.problem == yaml::YamlProblem::SeveralDocuments {
         advice
     } else {
         ""

@@ -101,7 +101,9 @@ pub(crate) fn body(request: &Request) -> Result<Value, Status> {
     match &request.body {
         Body::Value(value) => Ok(value.clone()),
         Body::Bytes(bytes) => yaml::parse(bytes).map_err(|error| {
-            let Some(key) = error.message.strip_prefix("duplicate mapping key: ") else { return not_yaml(&error) };
+            let yaml::YamlProblem::DuplicateKey(key) = &error.problem else {
+                return not_yaml(&error);
+            };
             Status::bad_request(format!(
                 "error strict decoding YAML: yaml: unmarshal errors:\n  line {}: key {key:?} already set in map",
                 error.line

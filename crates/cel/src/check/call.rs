@@ -298,6 +298,11 @@ impl<'e> Checker<'e> {
                     self.bad_constant.get_or_insert_with(|| message.to_owned());
                     return None;
                 }
+                Err(Fault::NoOverload) => {
+                    self.bad_constant
+                        .get_or_insert_with(|| crate::Error::NoOverload.to_string());
+                    return None;
+                }
                 _ => return None,
             },
         ))

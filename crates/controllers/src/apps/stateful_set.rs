@@ -11,6 +11,7 @@ mod tests;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+use coracle_api::phrases::POD_WAITS;
 use coracle_api::resources::{
     CONTROLLER_REVISIONS, PERSISTENT_VOLUME_CLAIMS, PODS, STATEFUL_SET, STATEFUL_SETS,
 };
@@ -250,7 +251,7 @@ impl<'a> Ordinals<'a> {
                     return true;
                 };
                 obstacle.get_or_insert_with(|| {
-                    format!("Pod {} waits: {why}", self.pod_key(*ordinal).name)
+                    format!("Pod {} {POD_WAITS} {why}", self.pod_key(*ordinal).name)
                 });
                 false
             });

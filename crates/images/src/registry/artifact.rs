@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use coracle_api::phrases::NOT_WEBASSEMBLY;
 use coracle_runtime::RuntimeKind;
 use serde_json::Value;
 
@@ -70,7 +71,7 @@ fn refuse(why: impl Into<String>) -> Refusal {
 }
 
 fn container(platforms: &str) -> Refusal {
-    let why = format!("it is a container image ({platforms}), not WebAssembly");
+    let why = format!("it is a container image ({platforms}), {NOT_WEBASSEMBLY}");
     Refusal {
         kind: Some(RuntimeKind::Container),
         why,
@@ -188,7 +189,7 @@ pub(super) fn plan(manifest: &OciImageManifest) -> Result<Plan, Refusal> {
     if !is_image {
         let kind = manifest.artifact_type.as_deref().unwrap_or(config);
         return Err(refuse(format!(
-            "it is an artifact of type {kind:?}, not WebAssembly"
+            "it is an artifact of type {kind:?}, {NOT_WEBASSEMBLY}"
         )));
     }
     if layers.len() > LAYERS_MAX {

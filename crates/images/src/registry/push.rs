@@ -1,6 +1,7 @@
 //! Pushes a WebAssembly file as the CNCF's artifact: its config, and the file as its one layer.
 
 use bytes::Bytes;
+use coracle_api::phrases::NOT_WEBASSEMBLY;
 use coracle_base::Timestamp;
 use coracle_outbound::Request;
 use coracle_runtime::{Login, canonical_image_name};
@@ -53,7 +54,7 @@ pub fn push<'a>(
             return Err(failed("a name with a digest cannot be pushed to".into()));
         }
         let binary =
-            to_binary(bytes).map_err(|why| failed(format!("it is not WebAssembly: {why}")))?;
+            to_binary(bytes).map_err(|why| failed(format!("it is {NOT_WEBASSEMBLY}: {why}")))?;
         let config = config(&binary, created).map_err(&failed)?;
         let artifact = Artifact::new(config.into(), binary.into());
         let source = Source {

@@ -396,7 +396,7 @@ impl Evaluation<'_> {
                 "'{error}': no further validation rules will be run due to call cost exceeds limit for rule: {}",
                 name()
             ),
-            Ok(Err(error)) if error.to_string().starts_with("no such overload") => format!(
+            Ok(Err(error @ Error::NoOverload)) => format!(
                 "'{error}': call arguments did not match a supported operator, function or macro signature for rule: {}",
                 name()
             ),

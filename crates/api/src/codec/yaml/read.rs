@@ -8,7 +8,7 @@ use serde_saphyr::granit_parser::{
     ErrorKind, Event, Marker, Parser, ScalarStyle, ScanError, StrInput, {self},
 };
 
-use super::{Document, Position, Source, YamlError, is_blank, scalar};
+use super::{Document, Position, Source, YamlError, YamlProblem, is_blank, scalar};
 
 /// The levels of a document: those of a stored object, and of a `List` around it.
 const DEPTH_MAX: usize = 100;
@@ -346,7 +346,7 @@ impl<'a> Reader<'a> {
             }
             if !merged.remove(&key) && map.contains_key(&key) {
                 if self.policy == Duplicates::Refuse {
-                    return fault(at, format!("duplicate mapping key: {key}"));
+                    return Err(YamlError::of(at, YamlProblem::DuplicateKey(key)).into());
                 }
                 if self.duplicates.len() < DUPLICATES_MAX {
                     self.duplicates.push((key.clone(), at));

@@ -52,7 +52,8 @@ fn an_error_is_one_line_with_its_place() {
             "{shown}"
         );
         assert!(
-            !error.message.is_empty() && !error.message.contains(" at line "),
+            !error.problem.to_string().is_empty()
+                && !error.problem.to_string().contains(" at line "),
             "{shown}"
         );
     }
@@ -87,19 +88,19 @@ fn nesting_is_bounded_with_and_without_aliases() {
         format!("- &a {}\n- {}", nested(60, "x"), nested(60, "*a")),
     ] {
         assert_eq!(
-            parse(text.as_bytes()).unwrap_err().message,
+            parse(text.as_bytes()).unwrap_err().problem.to_string(),
             "the document has more than 100 levels"
         );
     }
     assert_eq!(
-        parse(b"&a [*a]").unwrap_err().message,
+        parse(b"&a [*a]").unwrap_err().problem.to_string(),
         "an anchor contains itself"
     );
 }
 
 #[test]
 fn sizes_and_counts_are_bounded() {
-    let refusal = |text: String| documents(text.as_bytes()).unwrap_err().message;
+    let refusal = |text: String| documents(text.as_bytes()).unwrap_err().problem.to_string();
     assert_eq!(
         refusal("---\n".repeat(DOCUMENTS_MAX + 1)),
         "the text has more than 20000 documents"
@@ -177,8 +178,8 @@ fn a_mistake_and_a_repeated_key_have_their_places() {
         [("b".into(), Position { line: 4, column: 1 })]
     );
     assert_eq!(
-        parse(b"a: 1\n---\nb: 1\n").unwrap_err().message,
-        YamlError::SEVERAL
+        parse(b"a: 1\n---\nb: 1\n").unwrap_err().problem,
+        YamlProblem::SeveralDocuments
     );
 }
 
