@@ -1,8 +1,10 @@
-//! Calls of the functions that components export: from the host, from another member, and over HTTP.
+//! Calls of the functions that components export: from the host, from another member, and over
+//! HTTP.
 
 mod client;
+mod libraries;
 pub mod remote;
 pub mod route;
 
-pub use client::ComponentClient;
-pub use client::Reach;
+pub use client::{ComponentClient, Reach};
+pub use libraries::Libraries;

@@ -104,8 +104,6 @@ mod wasm {
         builtin: OnceLock<Vec<ImageRecord>>,
         /// The memory of the guests of all nodes on the system's clock, which share one machine.
         pub guest_memory: OnceLock<Arc<NodeMemory>>,
-        /// The stubs for typed calls of pods on other members.
-        pub(crate) stubs: coracle_runtime_wasm::Stubs,
     }
 
     impl Images {
@@ -216,7 +214,7 @@ mod wasm {
         }
 
         /// The runtime of a node of this process.
-        pub(crate) fn of_node(&self, node: &str) -> Option<Arc<WasmRuntime>> {
+        fn of_node(&self, node: &str) -> Option<Arc<WasmRuntime>> {
             self.runtimes
                 .read()
                 .expect("nothing panics while it holds the lock")

@@ -55,6 +55,9 @@ pub struct Nodes {
     pub usage: Book,
     pub images: Arc<ImageNodes>,
     pub volumes: Arc<VolumeNodes>,
+    /// Where calls of exports find their pods.
+    #[cfg(feature = "wasm")]
+    pub libraries: Arc<crate::component::Libraries>,
 }
 
 impl Nodes {
@@ -96,6 +99,8 @@ impl Nodes {
             .remove(node);
         self.usage.forget(node);
         self.images.forget(node);
+        #[cfg(feature = "wasm")]
+        self.libraries.forget(node);
         let mut routes = self
             .routes
             .write()

@@ -382,6 +382,10 @@ impl Making<'_> {
         self.process
             .images
             .set(&config.name, Arc::clone(&wasm), &options.images);
+        self.process
+            .nodes
+            .libraries
+            .add(&config.name, Arc::clone(&wasm));
         if self.folder.is_none() {
             // The temporary folder has the pods' Secrets.
             config.protected_paths.push(wasm.state_dir().to_owned());

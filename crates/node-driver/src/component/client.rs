@@ -15,14 +15,14 @@ use coracle_runtime_wasm::{
 };
 use futures_util::future::BoxFuture;
 
+use super::Libraries;
 use super::remote::{Question, Reply, ask, library};
-use crate::images::Images;
 
 /// What a member needs to call pods.
 #[derive(Clone, Debug)]
 pub struct Reach {
     pub plane: Arc<DataPlane>,
-    pub images: Arc<Images>,
+    pub libraries: Arc<Libraries>,
 }
 
 /// Calls the functions that the components of a Service, a workload or a pod export. Clones are
@@ -201,7 +201,7 @@ impl ComponentClient {
     /// The stub for a pod on another member. Asking for its signature runs no guest, so a lost
     /// answer is only a refusal.
     async fn stub(&self, reach: &Reach, pod: &CalleePod) -> Result<Arc<Stub>, Attempt<Output>> {
-        let stubs = &reach.images.stubs;
+        let stubs = &reach.libraries.stubs;
         let key = (pod.pod.clone(), self.container.clone());
         if let Some(stub) = stubs.find(&key) {
             return Ok(stub);
@@ -238,7 +238,7 @@ impl ComponentClient {
             .as_ref()
             .is_err_and(|error| error.kind() == CallErrorKind::Invalid)
         {
-            reach.images.stubs.forget(&key);
+            reach.libraries.stubs.forget(&key);
         }
         ended
     }

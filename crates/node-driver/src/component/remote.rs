@@ -59,8 +59,8 @@ pub(super) fn library<T>(
 ) -> Result<LibraryContainer, Attempt<T>> {
     let refused = |why: String| Attempt::Refused((), why);
     let runtime = reach
-        .images
-        .of_node(&pod.node)
+        .libraries
+        .runtime(&pod.node)
         .ok_or_else(|| refused(format!("node {:?} runs no programs now", pod.node)))?;
     if pod.while_ending == WhileEnding::Refuse && is_ending(&reach.plane.views.borrow(), &pod.pod) {
         return Err(refused("the pod is ending".into()));

@@ -77,7 +77,7 @@ impl HttpServer {
     pub fn reach(&self) -> coracle_node_driver::component::Reach {
         coracle_node_driver::component::Reach {
             plane: Arc::clone(&self.api.data_plane),
-            images: Arc::clone(&self.images),
+            libraries: Arc::clone(&self.api.nodes.libraries),
         }
     }
 

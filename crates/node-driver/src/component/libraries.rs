@@ -1,0 +1,40 @@
+//! What the members of a process need to call the exports of components.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, PoisonError, RwLock};
+
+use coracle_runtime_wasm::{Stubs, WasmRuntime};
+
+/// The runtimes whose pods take calls in this process, and the stubs for pods elsewhere.
+#[derive(Debug, Default)]
+pub struct Libraries {
+    /// The WebAssembly runtimes, by the names of their nodes.
+    runtimes: RwLock<BTreeMap<String, Arc<WasmRuntime>>>,
+    /// The stubs for typed calls of pods on other members.
+    pub(super) stubs: Stubs,
+}
+
+impl Libraries {
+    /// Lets calls reach the pods of a node. A restarted node replaces its old runtime.
+    pub fn add(&self, node: &str, runtime: Arc<WasmRuntime>) {
+        let mut runtimes = self
+            .runtimes
+            .write()
+            .unwrap_or_else(PoisonError::into_inner);
+        runtimes.insert(node.to_owned(), runtime);
+    }
+
+    /// Removes a node that has stopped. Calls of its pods are refused from then on.
+    pub(crate) fn forget(&self, node: &str) {
+        let mut runtimes = self
+            .runtimes
+            .write()
+            .unwrap_or_else(PoisonError::into_inner);
+        runtimes.remove(node);
+    }
+
+    pub(super) fn runtime(&self, node: &str) -> Option<Arc<WasmRuntime>> {
+        let runtimes = self.runtimes.read().unwrap_or_else(PoisonError::into_inner);
+        runtimes.get(node).cloned()
+    }
+}
