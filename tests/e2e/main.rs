@@ -75,11 +75,23 @@ mod volume_moves;
 mod without_root;
 mod workers;
 
+/// The tests that a plain `cargo test` runs: one for each use of Coracle that the README lists.
+const SMOKE_TESTS: &[&str] = &[
+    // Three laptops.
+    "machines::a_leader_that_is_stopped_is_replaced_and_follows_when_it_goes_on",
+    // A Rust host.
+    "shop::a_shop_that_starts_again_repeats_an_image_name_only_for_the_same_rule",
+    // YAML over HTTP.
+    "manifests::the_curl_lines_of_the_readme_apply_and_delete_a_file",
+    // A cluster inside a test.
+    "behaviours::pods_behave_on_the_scripted_runtime",
+];
+
 fn main() -> ExitCode {
     if std::env::args().nth(1).as_deref() == Some(endurance::COMMAND) {
         return endurance::run();
     }
-    harness::run(&[
+    let modules = [
         access::TESTS,
         audit::TESTS,
         backup::TESTS,
@@ -143,5 +155,6 @@ fn main() -> ExitCode {
         top::TESTS,
         upgrade::TESTS,
         without_root::TESTS,
-    ])
+    ];
+    harness::run(&modules, SMOKE_TESTS)
 }

@@ -156,12 +156,25 @@ fn nothing_is_left_to_do_in_a_macro() {
 }
 
 #[test]
-fn no_test_is_skipped_or_passes_by_panicking() {
+fn no_test_passes_by_panicking() {
     check_absent(
         &sources(),
-        &["#[ignore", "#[should_panic"],
-        "a test runs, and says what it expects",
+        &["#[should_panic"],
+        "a test says what it expects",
     );
+}
+
+/// `.ci/run` recognizes slow tests by their reason, and runs them with the command that it names.
+#[test]
+fn only_slow_tests_are_ignored_and_they_name_their_command() {
+    const SLOW: &str = r#"#[ignore = "slow; run `cargo test --workspace --tests -- --ignored`"]"#;
+    for path in sources() {
+        let text = read(&path);
+        let lines = text.lines().map(str::trim);
+        for attribute in lines.filter(|line| line.starts_with("#[ignore")) {
+            assert_eq!(attribute, SLOW, "in {path}");
+        }
+    }
 }
 
 /// Under virtual time a sleep advances the clock, for guests too. Tests of whole processes must

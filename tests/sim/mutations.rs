@@ -41,6 +41,7 @@ fn failure(seed: u64, mutation: Mutation) -> Option<String> {
 }
 
 #[test]
+#[ignore = "slow; run `cargo test --workspace --tests -- --ignored`"]
 #[expect(clippy::print_stdout, reason = "a seed that moved is to be recorded")]
 fn whatever_is_deliberately_wrong_is_found_by_its_seed() {
     for mutation in Mutation::ALL {

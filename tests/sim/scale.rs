@@ -5,6 +5,7 @@ use coracle_sim::TestCluster;
 use crate::ready_pods;
 
 #[test]
+#[ignore = "slow; run `cargo test --workspace --tests -- --ignored`"]
 fn a_thousand_pods_run_on_twenty_nodes_after_a_bounded_number_of_events() {
     let mut c = TestCluster::members(1).fake_nodes(20).seed(1).build();
     let steps = c.steps();

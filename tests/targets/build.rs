@@ -1,5 +1,4 @@
-//! Adds the WebAssembly targets with rustup where they are missing, and tells the macros the
-//! result.
+//! Tells the macros whether the toolchain has the WebAssembly targets. It installs nothing.
 
 use std::env;
 use std::path::PathBuf;
@@ -22,23 +21,7 @@ fn main() {
             .read_dir()
             .is_ok_and(|mut all| all.next().is_some())
     };
-    let has_all = || TARGETS.into_iter().all(has);
-    let add = format!("rustup target add {}", TARGETS.join(" "));
-    // rustup sets the variable, and then changes the toolchain of this build. A distribution's Rust
-    // has none.
-    if !has_all() && env::var_os("RUSTUP_TOOLCHAIN").is_some() {
-        let added = Command::new("rustup")
-            .args(["target", "add"])
-            .args(TARGETS)
-            .output();
-        let outcome = if added.is_ok_and(|added| added.status.success()) {
-            "succeeded"
-        } else {
-            "failed"
-        };
-        println!("cargo::warning=some tests compile Rust to WebAssembly: `{add}` {outcome}");
-    }
-    if has_all() {
+    if TARGETS.into_iter().all(has) {
         // Such a path vanishes with its target, but has the time of the host's libraries. A new
         // folder would cause a second build.
         let host = env::var("HOST").expect("cargo sets HOST");
@@ -50,6 +33,7 @@ fn main() {
         }
         println!("cargo::rustc-env=WASM_TARGETS_MISSING=");
     } else {
+        let add = format!("rustup target add {}", TARGETS.join(" "));
         println!("cargo::rerun-if-changed={}", libraries.display());
         println!(
             "cargo::rustc-env=WASM_TARGETS_MISSING=Rust lacks the WebAssembly targets ({add})"

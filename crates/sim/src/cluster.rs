@@ -584,7 +584,7 @@ impl Drop for TestCluster {
         }
         eprintln!("seed {seed}; replay with:");
         eprintln!(
-            "CORACLE_SIM_SEED={seed} cargo test -p coracle-tests --test sim -- --exact {test}"
+            "CORACLE_SIM_SEED={seed} cargo test -p coracle-tests --test sim -- --include-ignored --exact {test}"
         );
     }
 }

@@ -83,7 +83,7 @@ pub(crate) fn wasi3_service() -> Vec<u8> {
         env!("CARGO_MANIFEST_DIR"),
         "/../crates/runtime-wasm/tests/programs/wasi3/Cargo.toml"
     );
-    let target = concat!(env!("CARGO_TARGET_TMPDIR"), "/wasi3");
+    let target = concat!(env!("CARGO_TARGET_TMPDIR"), "/test-guests");
     let mut cargo = Command::new(env!("CARGO"));
     cargo.args([
         "build",

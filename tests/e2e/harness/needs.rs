@@ -36,8 +36,7 @@ pub(crate) enum Need {
     Namespaces,
     /// A terminal for kubectl: `script` of util-linux makes one.
     Terminal,
-    /// Rust's targets `wasm32-wasip1` and `wasm32-wasip2`. The tests' build adds them where rustup
-    /// can.
+    /// Rust's targets `wasm32-wasip1` and `wasm32-wasip2`.
     WasmTargets,
     /// The compiler that built the example's module. Another release, or another host, gives other
     /// bytes.

@@ -1,5 +1,8 @@
 //! The runner of this executable: it takes libtest's arguments and prints its lines, and knows each
 //! test's requirements.
+//!
+//! Only the smoke tests run by default. The others behave like tests with `#[ignore]`: they need
+//! `--ignored` or `--include-ignored`.
 
 use std::collections::BTreeMap;
 use std::io::Write as _;
@@ -21,6 +24,8 @@ use super::{needs, panics};
 
 /// With the value `all`, an unmet requirement fails a test. Otherwise the runner ignores that test.
 const REQUIRE: &str = "CORACLE_TESTS_REQUIRE";
+/// The reason for ignoring a test that is no smoke test. `.ci/run` accepts no other reason.
+const SLOW_TEST: &str = "slow; run `cargo test --workspace --tests -- --ignored`";
 /// After this time a test is named that still runs, as libtest does it.
 const SLOW: Duration = Duration::from_mins(1);
 
@@ -72,6 +77,8 @@ struct Run {
     turns: Turns,
     /// A test that lacks something fails, and is not ignored.
     is_strict: bool,
+    /// The full names of the tests that run by default.
+    smoke_tests: &'static [&'static str],
     /// The tests that run, and since when.
     running: Mutex<BTreeMap<String, Instant>>,
     /// The duration, start and name of each test that has ended.
@@ -88,10 +95,11 @@ struct Ticket {
     _next: Sender<()>,
 }
 
-/// Runs the tests of these modules as the arguments of the process say.
-pub(crate) fn run(modules: &[&'static [Test]]) -> ExitCode {
+/// Runs the tests of these modules as the arguments of the process say. `smoke_tests` has the full
+/// names of those that run by default.
+pub(crate) fn run(modules: &[&'static [Test]], smoke_tests: &'static [&'static str]) -> ExitCode {
     let CommandLine { mut usual, others } = CommandLine::parse();
-    let is_required = match std::env::var(REQUIRE).as_deref() {
+    let is_strict = match std::env::var(REQUIRE).as_deref() {
         Ok("all") => true,
         Ok("") | Err(_) => false,
         Ok(other) => {
@@ -109,6 +117,10 @@ pub(crate) fn run(modules: &[&'static [Test]]) -> ExitCode {
         .copied()
         .flat_map(|module| module.iter().enumerate())
         .collect();
+    for name in smoke_tests {
+        let exists = tests.iter().any(|(_, test)| test.full_name() == *name);
+        assert!(exists, "the smoke test {name} does not exist");
+    }
     if !others.is_empty() {
         let filters = [&others[..], &[usual.filter.take().unwrap_or_default()]].concat();
         let fits = |name: &str, filter: &String| {
@@ -135,7 +147,8 @@ pub(crate) fn run(modules: &[&'static [Test]]) -> ExitCode {
     });
     let run = Arc::new(Run {
         turns: Turns::new(usual.test_threads),
-        is_strict: is_required || usual.ignored || usual.include_ignored,
+        is_strict,
+        smoke_tests,
         running: Mutex::default(),
         ended: Mutex::default(),
     });
@@ -147,7 +160,7 @@ pub(crate) fn run(modules: &[&'static [Test]]) -> ExitCode {
             previous: last.replace(receiver),
             _next: next,
         };
-        trials.push(test.trial(&run, &usual, is_required, ticket));
+        trials.push(test.trial(&run, &usual, ticket));
     }
     // Each test waits for its turn by itself.
     usual.test_threads = usual.test_threads.or(Some(trials.len().max(1)));
@@ -168,20 +181,16 @@ impl Test {
         format!("{module}::{}", self.name)
     }
 
-    fn trial(
-        &'static self,
-        run: &Arc<Run>,
-        arguments: &Arguments,
-        is_required: bool,
-        ticket: Ticket,
-    ) -> Trial {
+    fn trial(&'static self, run: &Arc<Run>, arguments: &Arguments, ticket: Ticket) -> Trial {
+        let name = self.full_name();
+        let is_slow = !run.smoke_tests.contains(&name.as_str());
+        let selects_ignored = arguments.ignored || arguments.include_ignored;
+        if is_slow && !selects_ignored && !arguments.list {
+            // libtest-mimic prints no reason for a test with the flag below.
+            return Trial::ignorable_test(name, || Ok(Completion::ignored_with(SLOW_TEST)));
+        }
         let run = Arc::clone(run);
-        // `--list` and `--ignored` both need to know in advance which tests would be ignored.
-        let is_ignored = (arguments.list || arguments.ignored)
-            && !is_required
-            && needs::missing(self.needs).is_some();
-        Trial::ignorable_test(self.full_name(), move || run.test(self, ticket))
-            .with_ignored_flag(is_ignored)
+        Trial::ignorable_test(name, move || run.test(self, ticket)).with_ignored_flag(is_slow)
     }
 }
 

@@ -1,5 +1,4 @@
-//! Ignores the tests that compile Rust to WebAssembly, where the toolchain lacks the targets and
-//! rustup cannot add them.
+//! Ignores the tests that compile Rust to WebAssembly, where the toolchain lacks the targets.
 //!
 //! libtest needs that decision at compile time. A build script in a tested crate would also run for
 //! the crate's users, so this crate has it.

@@ -24,7 +24,7 @@ pub(crate) fn guest(name: &str) -> Vec<u8> {
             env!("CARGO_MANIFEST_DIR"),
             "/tests/programs/wasi3/Cargo.toml"
         );
-        let target = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join("wasi3");
+        let target = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join("test-guests");
         let status = Command::new(env!("CARGO"))
             .args([
                 "build",
