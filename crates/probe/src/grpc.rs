@@ -24,7 +24,7 @@ const UNIMPLEMENTED: &str = "12";
 const STATUSES: [&str; 4] = ["UNKNOWN", "SERVING", "NOT_SERVING", "SERVICE_UNKNOWN"];
 
 pub(crate) async fn probe(
-    connect: &impl Connect,
+    connect: &dyn Connect,
     address: IpAddr,
     port: u16,
     service: &str,
@@ -47,7 +47,7 @@ pub(crate) async fn probe(
     }
 }
 
-async fn check(connect: &impl Connect, at: &str, port: u16, service: &str) -> Result<u8, String> {
+async fn check(connect: &dyn Connect, at: &str, port: u16, service: &str) -> Result<u8, String> {
     let failed = |error: &dyn std::fmt::Display| format!("error: health rpc failed: {error}");
     let stream = open(connect, None, port)
         .await

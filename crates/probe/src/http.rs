@@ -46,7 +46,7 @@ enum Failed {
 }
 
 pub(crate) async fn probe(
-    connect: &impl Connect,
+    connect: &dyn Connect,
     address: IpAddr,
     get: &Get<'_>,
     timeout: Duration,
@@ -69,7 +69,7 @@ pub(crate) async fn probe(
 }
 
 /// The status of the last answer. A redirect to another host is such an answer.
-async fn follow(connect: &impl Connect, address: IpAddr, get: &Get<'_>) -> Result<u16, Failed> {
+async fn follow(connect: &dyn Connect, address: IpAddr, get: &Get<'_>) -> Result<u16, Failed> {
     let mut port = get.port;
     let mut path = rooted(get.path);
     let mut https = get.https;
@@ -115,7 +115,7 @@ async fn follow(connect: &impl Connect, address: IpAddr, get: &Get<'_>) -> Resul
     )))
 }
 
-async fn ask(connect: &impl Connect, address: IpAddr, get: &Get<'_>) -> Result<Parts, Failed> {
+async fn ask(connect: &dyn Connect, address: IpAddr, get: &Get<'_>) -> Result<Parts, Failed> {
     let request = request(
         &authority(address, get.host, get.port),
         get.path,

@@ -8,6 +8,7 @@ mod grpc;
 mod http;
 
 use std::net::{IpAddr, SocketAddr};
+use std::pin::Pin;
 use std::time::Duration;
 
 use coracle_runtime::{ByteStream, Connecting, ProbeAction, ProbeResult};
@@ -26,8 +27,18 @@ impl<F: Fn(Option<&str>, u16) -> Connecting + Send + Sync> Connect for F {
 
 /// Makes a probe of the pod with this address. One that runs a command is the runtime's own matter,
 /// and an error here.
-pub async fn probe(
-    connect: &impl Connect,
+pub fn probe(
+    connect: &dyn Connect,
+    address: IpAddr,
+    action: ProbeAction,
+    timeout: Duration,
+) -> Pin<Box<dyn Future<Output = ProbeResult> + Send + '_>> {
+    // Boxed, so that each runtime does not compile the HTTP clients again.
+    Box::pin(run(connect, address, action, timeout))
+}
+
+async fn run(
+    connect: &dyn Connect,
     address: IpAddr,
     action: ProbeAction,
     timeout: Duration,
@@ -85,7 +96,7 @@ pub fn rooted(path: &str) -> String {
     }
 }
 
-async fn open(connect: &impl Connect, host: Option<&str>, port: u16) -> Result<ByteStream, String> {
+async fn open(connect: &dyn Connect, host: Option<&str>, port: u16) -> Result<ByteStream, String> {
     connect
         .connect(host, port)
         .await

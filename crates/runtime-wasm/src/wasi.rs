@@ -4,6 +4,7 @@ pub(crate) mod allowed_hosts;
 pub(crate) mod builtin;
 pub(crate) mod environment;
 pub(crate) mod filesystem;
+mod host_function;
 pub(crate) mod interface;
 pub(crate) mod linker;
 pub(crate) mod missing;

@@ -33,8 +33,7 @@ const MESSAGE_MAX: usize = 4_096;
 #[error("the program reported a failure")]
 pub(crate) struct Failure;
 
-/// Replaces wasmtime's `proc_exit`, which turns a status from 126 on into a trap. The linker must
-/// allow shadowing.
+/// Links `proc_exit`. wasmtime's own would turn a status from 126 on into a trap.
 pub(crate) fn add_wasi1_to_linker(linker: &mut wasmtime::Linker<Guest>) -> wasmtime::Result<()> {
     // The exit code is the lowest eight bits, as in POSIX. So `exit(-1)` is 255.
     let proc_exit =

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use coracle_base::{Rng, Timestamp};
+use futures_util::future::BoxFuture;
 use tokio::runtime::Handle;
 use tokio::task::{AbortHandle, JoinHandle};
 use tokio::time::Instant;
@@ -51,6 +52,11 @@ impl Spawner {
         F: Future + Send + 'static,
         F::Output: Send + 'static,
     {
+        // tokio compiles its task machinery again for each type of future. Boxed ones share it.
+        self.spawn_boxed(Box::pin(task))
+    }
+
+    fn spawn_boxed<T: Send + 'static>(&self, task: BoxFuture<'static, T>) -> JoinHandle<T> {
         let task = self.handle.spawn(task);
         if let Some(spawned) = &self.spawned {
             let mut spawned = spawned.lock().unwrap_or_else(PoisonError::into_inner);
@@ -64,6 +70,7 @@ impl Spawner {
     }
 
     pub(crate) fn spawn_blocking(&self, work: impl FnOnce() + Send + 'static) {
+        let work: Box<dyn FnOnce() + Send> = Box::new(work);
         self.handle.spawn_blocking(work);
     }
 

@@ -25,6 +25,12 @@ const BUFFER_BYTES: u32 = 64 << 10;
 const PING_AFTER: Duration = Duration::from_secs(30);
 const PING_WAIT: Duration = Duration::from_secs(20);
 
+/// The stream of a connection. As a trait object, it lets all kinds of streams share one compiled
+/// copy of the HTTP/2 server.
+pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
+
 /// The server of one connection.
 pub(crate) fn server() -> Builder<TokioExecutor> {
     let mut builder = Builder::new(TokioExecutor::new());

@@ -24,7 +24,7 @@ use hyper::server::conn::http1::{
 };
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
+use tokio::io::AsyncWriteExt as _;
 use tokio::sync::{Semaphore, oneshot, watch};
 use tokio::task::AbortHandle;
 use wasmtime::Store;
@@ -285,7 +285,7 @@ impl Service {
         exchanges: Arc<Exchanges>,
     ) -> Option<(S, Bytes)>
     where
-        S: AsyncRead + AsyncWrite + Unpin,
+        S: http2::Stream + 'static,
     {
         let service = service_fn(|request: Request<Incoming>| {
             let service = Arc::clone(&self);
@@ -326,7 +326,7 @@ impl Service {
         }
         if ended.is_some_and(|ended| ended.is_err()) && read_buf.starts_with(http2::PREFACE) {
             // Boxed, so that other connections have no room for it.
-            Box::pin(self.http2_connection(read_buf, stream, from)).await;
+            Box::pin(self.http2_connection(read_buf, Box::new(stream), from)).await;
         } else {
             let _ = stream.shutdown().await;
         }
@@ -338,7 +338,7 @@ impl Service {
     async fn http2_connection(
         self: &Arc<Self>,
         read: Bytes,
-        stream: impl AsyncRead + AsyncWrite,
+        stream: Box<dyn http2::Stream>,
         from: Option<SocketAddr>,
     ) {
         let service = service_fn(|mut request: Request<Incoming>| {

@@ -115,8 +115,7 @@ pub(crate) fn add_wasi3_to_linker(linker: &mut Linker<Guest>) -> wasmtime::Resul
     add_to_linker(linker, "0.3.0", "get-initial-cwd")
 }
 
-/// Links our functions. They replace wasmtime's functions of the same version, where the linker has
-/// those.
+/// Links the node's own functions. `exit` replaces wasmtime's function of the same version.
 fn add_to_linker(
     linker: &mut Linker<Guest>,
     version: &str,

@@ -7,6 +7,7 @@
 //! because these interfaces have no error for it.
 
 pub(crate) mod changes;
+mod forwarded;
 mod streams;
 pub(crate) mod wasi1;
 
@@ -27,6 +28,7 @@ use crate::container::guest::Guest;
 use crate::container::platform::Platform;
 use crate::open_files::Permit;
 use crate::volume::{Access, Location};
+use crate::wasi::host_function::Define as _;
 
 type Handle = Resource<Descriptor>;
 
@@ -122,18 +124,17 @@ macro_rules! error_code {
 error_code!(wasi2_code, p2::bindings::filesystem::types::ErrorCode);
 error_code!(wasi3_code, p3::bindings::filesystem::types::ErrorCode);
 
-/// Replaces wasmtime's functions of WASI 0.2.
+/// Links `wasi:filesystem/types` of WASI 0.2.
 pub(crate) fn add_wasi2_to_linker(linker: &mut Linker<Guest>) -> wasmtime::Result<()> {
     use p2::bindings::filesystem::types::{
         DescriptorFlags, HostDescriptor as _, NewTimestamp, OpenFlags, PathFlags,
     };
 
-    let mut types = linker
-        .allow_shadowing(true)
-        .instance("wasi:filesystem/types@0.2.12")?;
+    let mut types = linker.instance("wasi:filesystem/types@0.2.12")?;
+    forwarded::add_wasi2(&mut types)?;
     macro_rules! link_own {
         ($name:literal ($($argument:ident: $type:ty),*), |$guest:ident| $work:expr) => {
-            types.func_wrap(concat!("[method]descriptor.", $name), |mut store, ($($argument,)*): ($($type,)*)| {
+            types.define(concat!("[method]descriptor.", $name), |mut store, ($($argument,)*): ($($type,)*)| {
                 answer(store.data_mut(), wasi2_code, |$guest| {
                     let value = $work;
                     Ok(value)
@@ -148,7 +149,7 @@ pub(crate) fn add_wasi2_to_linker(linker: &mut Linker<Guest>) -> wasmtime::Resul
     });
     link_own!("write-via-stream"(file: Handle, offset: u64), |guest| wasi2_stream(guest, &file, Position::At(offset))?);
     link_own!("append-via-stream"(file: Handle), |guest| wasi2_stream(guest, &file, Position::End)?);
-    types.func_wrap(
+    types.define(
         "filesystem-error-code",
         |mut store, (error,): (Resource<p2::IoError>,)| {
             let guest = &mut **store.data_mut();
@@ -163,7 +164,7 @@ pub(crate) fn add_wasi2_to_linker(linker: &mut Linker<Guest>) -> wasmtime::Resul
     )?;
     macro_rules! link {
         ($name:literal $function:ident($($argument:ident: $type:ty),*) $($rest:tt)*) => {
-            types.func_wrap_async(concat!("[method]descriptor.", $name), |mut store, ($($argument,)*): ($($type,)*)| {
+            types.define_async(concat!("[method]descriptor.", $name), |mut store, ($($argument,)*): ($($type,)*)| {
                 Box::new(async move {
                     let mut call = Call::default();
                     let guest = store.data_mut();
@@ -177,7 +178,7 @@ pub(crate) fn add_wasi2_to_linker(linker: &mut Linker<Guest>) -> wasmtime::Resul
         };
     }
     path_calls!(link);
-    types.func_wrap_async(
+    types.define_async(
         "[method]descriptor.open-at",
         |mut store, (dir, flags, path, how, mode): (Handle, PathFlags, String, OpenFlags, DescriptorFlags)| {
             Box::new(async move {
@@ -195,24 +196,22 @@ pub(crate) fn add_wasi2_to_linker(linker: &mut Linker<Guest>) -> wasmtime::Resul
             })
         },
     )?;
-    linker.allow_shadowing(false);
     Ok(())
 }
 
-/// Replaces wasmtime's functions of WASI 0.3. They block their thread, so no other call of the
-/// guest runs between their steps.
+/// Links `wasi:filesystem/types` of WASI 0.3. The node's own functions block their thread, so no
+/// other call of the guest runs between their steps.
 pub(crate) fn add_wasi3_to_linker(linker: &mut Linker<Guest>) -> wasmtime::Result<()> {
     use p3::bindings::filesystem::types::{
         DescriptorFlags, ErrorCode, HostDescriptorWithStore as _, NewTimestamp, OpenFlags,
         PathFlags,
     };
 
-    let mut types = linker
-        .allow_shadowing(true)
-        .instance("wasi:filesystem/types@0.3.0")?;
+    let mut types = linker.instance("wasi:filesystem/types@0.3.0")?;
+    forwarded::add_wasi3(&mut types)?;
     macro_rules! link_own {
         ($name:literal ($($argument:ident: $type:ty),*), |$guest:ident| $work:expr) => {
-            types.func_wrap_concurrent(concat!("[method]descriptor.", $name), |store, ($($argument,)*): ($($type,)*)| {
+            types.define_concurrent(concat!("[method]descriptor.", $name), |store, ($($argument,)*): ($($type,)*)| {
                 Box::pin(async move {
                     store.with(|mut store| {
                         answer(store.data_mut(), wasi3_code, |$guest| {
@@ -225,7 +224,7 @@ pub(crate) fn add_wasi3_to_linker(linker: &mut Linker<Guest>) -> wasmtime::Resul
         };
     }
     own_calls!(link_own);
-    types.func_wrap(
+    types.define(
         "[method]descriptor.write-via-stream",
         |store, (file, data, offset): (Handle, StreamReader<u8>, u64)| {
             Ok((write_wasi3_stream(
@@ -236,7 +235,7 @@ pub(crate) fn add_wasi3_to_linker(linker: &mut Linker<Guest>) -> wasmtime::Resul
             )?,))
         },
     )?;
-    types.func_wrap(
+    types.define(
         "[method]descriptor.append-via-stream",
         |store, (file, data): (Handle, StreamReader<u8>)| {
             Ok((write_wasi3_stream(store, &file, data, Position::End)?,))
@@ -244,7 +243,7 @@ pub(crate) fn add_wasi3_to_linker(linker: &mut Linker<Guest>) -> wasmtime::Resul
     )?;
     macro_rules! link {
         ($name:literal $function:ident($($argument:ident: $type:ty),*) $($rest:tt)*) => {
-            types.func_wrap_concurrent(concat!("[method]descriptor.", $name), |store, ($($argument,)*): ($($type,)*)| {
+            types.define_concurrent(concat!("[method]descriptor.", $name), |store, ($($argument,)*): ($($type,)*)| {
                 Box::pin(async move {
                     let mut call = Call::default();
                     let files = store.with_getter::<WasiFilesystem>(Guest::filesystem);
@@ -262,7 +261,7 @@ pub(crate) fn add_wasi3_to_linker(linker: &mut Linker<Guest>) -> wasmtime::Resul
         };
     }
     path_calls!(link);
-    types.func_wrap_concurrent(
+    types.define_concurrent(
         "[method]descriptor.open-at",
         |store, (dir, flags, path, how, mode): (Handle, PathFlags, String, OpenFlags, DescriptorFlags)| {
             Box::pin(async move {
@@ -284,7 +283,7 @@ pub(crate) fn add_wasi3_to_linker(linker: &mut Linker<Guest>) -> wasmtime::Resul
     )?;
     // wasmtime's own stream holds two descriptors until its end, outside of the budget. This one
     // reads all names first, as WASI 0.2 does.
-    types.func_wrap(
+    types.define(
         "[method]descriptor.read-directory",
         |mut store, (dir,): (Handle,)| {
             let (entries, result) = match store.data_mut().ctx().table.get(&dir)? {
@@ -296,7 +295,6 @@ pub(crate) fn add_wasi3_to_linker(linker: &mut Linker<Guest>) -> wasmtime::Resul
             Ok(((StreamReader::new(&mut store, entries)?, result),))
         },
     )?;
-    linker.allow_shadowing(false);
     Ok(())
 }
 

@@ -4,16 +4,16 @@
 //! operating system's sockets. No guest may reach such a socket. Also, each linked function costs
 //! its own copy of wasmtime's call glue in build time and in the binary.
 
-use wasmtime::Engine;
 use wasmtime::component::{Accessor, HasData, Linker, Resource, ResourceTable};
+use wasmtime::{Caller, Engine};
 use wasmtime_wasi::cli::{WasiCli, WasiCliView as _};
 use wasmtime_wasi::clocks::{WasiClocks, WasiClocksView as _};
-use wasmtime_wasi::filesystem::{WasiFilesystem, WasiFilesystemView as _};
+use wasmtime_wasi::p1::wasi_snapshot_preview1 as abi;
 use wasmtime_wasi::random::{WasiRandom, WasiRandomView as _};
 use wasmtime_wasi::sockets::{WasiSockets, WasiSocketsView};
-use wasmtime_wasi::{TrappableError, WasiView as _, p1, p2, p3};
+use wasmtime_wasi::{TrappableError, WasiView as _, p2, p3};
 use wasmtime_wasi_http::p3::bindings::http::client;
-use wasmtime_wasi_http::p3::bindings::http::types::ErrorCode;
+use wasmtime_wasi_http::p3::bindings::http::types::{self as http_types, ErrorCode};
 use wasmtime_wasi_http::p3::{Request, Response};
 use wasmtime_wasi_http::{WasiHttp, WasiHttpCtxView, WasiHttpView as _};
 
@@ -21,6 +21,7 @@ use crate::container::exit;
 use crate::container::guest::Guest;
 use crate::wasi::interface::Interfaces;
 use crate::wasi::offers::Calls;
+use crate::wasi::sockets::wasi1::{MODULE, enter};
 use crate::wasi::{environment, filesystem, sockets};
 
 /// Tells the linker that the functions of `wasi:io` get the table of handles.
@@ -33,12 +34,63 @@ impl HasData for HasTable {
 /// The imports of core modules: WASI 0.1.
 pub(crate) fn for_modules(engine: &Engine) -> wasmtime::Result<wasmtime::Linker<Guest>> {
     let mut linker = wasmtime::Linker::new(engine);
-    p1::add_to_linker_async(&mut linker, |guest: &mut Guest| &mut guest.wasi)?;
-    linker.allow_shadowing(true);
+    add_forwarded_wasi1(&mut linker)?;
     sockets::wasi1::add_to_linker(&mut linker)?;
     filesystem::wasi1::add_to_linker(&mut linker)?;
     exit::add_wasi1_to_linker(&mut linker)?;
     Ok(linker)
+}
+
+/// Links the functions of WASI 0.1 that go to wasmtime unchanged.
+fn add_forwarded_wasi1(linker: &mut wasmtime::Linker<Guest>) -> wasmtime::Result<()> {
+    macro_rules! forward {
+        ($($name:ident($($argument:ident: $type:ty),*);)*) => {$(
+            // As a pointer, it shares wasmtime's glue with the functions of the same signature.
+            let function: fn(Caller<'_, Guest>, $($type),*) -> wasmtime::Result<i32> = |mut caller, $($argument),*| {
+                let export = caller.get_export("memory");
+                let (mut memory, guest) = enter(&mut caller, export.as_ref())?;
+                abi::$name(&mut guest.wasi, &mut memory, $($argument),*)
+            };
+            linker.func_wrap(MODULE, stringify!($name), function)?;
+        )*};
+    }
+    forward! {
+        args_get(pointers: i32, buffer: i32);
+        args_sizes_get(out_count: i32, out_size: i32);
+        clock_res_get(clock: i32, out: i32);
+        clock_time_get(clock: i32, precision: i64, out: i32);
+        environ_get(pointers: i32, buffer: i32);
+        environ_sizes_get(out_count: i32, out_size: i32);
+        fd_allocate(fd: i32, offset: i64, len: i64);
+        fd_fdstat_set_rights(fd: i32, rights: i64, inherited: i64);
+        fd_prestat_dir_name(fd: i32, path: i32, len: i32);
+        fd_prestat_get(fd: i32, out: i32);
+        fd_tell(fd: i32, out: i32);
+        proc_raise(signal: i32);
+        random_get(buffer: i32, len: i32);
+        sched_yield();
+    }
+    macro_rules! forward_async {
+        ($($name:ident($($argument:ident: $type:ty),*);)*) => {$(
+            linker.func_wrap_async(MODULE, stringify!($name), |mut caller, ($($argument,)*): ($($type,)*)| {
+                Box::new(async move {
+                    let export = caller.get_export("memory");
+                    let (mut memory, guest) = enter(&mut caller, export.as_ref())?;
+                    abi::$name(&mut guest.wasi, &mut memory, $($argument),*).await
+                })
+            })?;
+        )*};
+    }
+    forward_async! {
+        fd_advise(fd: i32, offset: i64, len: i64, advice: i32);
+        fd_datasync(fd: i32);
+        fd_filestat_set_times(fd: i32, read: i64, written: i64, which: i32);
+        fd_pread(fd: i32, buffers: i32, count: i32, offset: i64, out: i32);
+        fd_readdir(fd: i32, buffer: i32, len: i32, cookie: i64, out: i32);
+        fd_seek(fd: i32, offset: i64, whence: i32, out: i32);
+        fd_sync(fd: i32);
+    }
+    Ok(())
 }
 
 /// The imports of components: WASI 0.2, WASI 0.3 on an engine for concurrent calls, and the node's
@@ -59,14 +111,13 @@ pub(crate) fn for_components(
 
 fn add_wasi2(linker: &mut Linker<Guest>) -> wasmtime::Result<()> {
     use p2::bindings::sockets::{instance_network, network};
-    use p2::bindings::{cli, clocks, filesystem, io, random};
+    use p2::bindings::{cli, clocks, io, random};
 
     io::error::add_to_linker::<_, HasTable>(linker, |guest| guest.ctx().table)?;
     io::poll::add_to_linker::<_, HasTable>(linker, |guest| guest.ctx().table)?;
     io::streams::add_to_linker::<_, HasTable>(linker, |guest| guest.ctx().table)?;
     clocks::wall_clock::add_to_linker::<_, WasiClocks>(linker, Guest::clocks)?;
     clocks::monotonic_clock::add_to_linker::<_, WasiClocks>(linker, Guest::clocks)?;
-    filesystem::types::add_to_linker::<_, WasiFilesystem>(linker, Guest::filesystem)?;
     random::random::add_to_linker::<_, WasiRandom>(linker, Guest::random)?;
     random::insecure::add_to_linker::<_, WasiRandom>(linker, Guest::random)?;
     random::insecure_seed::add_to_linker::<_, WasiRandom>(linker, Guest::random)?;
@@ -86,24 +137,31 @@ fn add_wasi2(linker: &mut Linker<Guest>) -> wasmtime::Result<()> {
         &network::LinkOptions::default(),
         WasiSocketsView::sockets,
     )?;
-    crate::wasi::filesystem::add_wasi2_to_linker(linker)?;
+    filesystem::add_wasi2_to_linker(linker)?;
     sockets::add_wasi2_to_linker(linker)?;
     environment::add_wasi2_to_linker(linker)?;
     wasmtime_wasi_http::p2::add_only_http_to_linker_async(linker)
 }
 
 fn add_wasi3(linker: &mut Linker<Guest>) -> wasmtime::Result<()> {
-    p3::cli::add_to_linker(linker)?;
+    use p3::bindings::cli;
+
+    cli::exit::add_to_linker::<_, WasiCli>(linker, Guest::cli)?;
+    cli::stdin::add_to_linker::<_, WasiCli>(linker, Guest::cli)?;
+    cli::stdout::add_to_linker::<_, WasiCli>(linker, Guest::cli)?;
+    cli::stderr::add_to_linker::<_, WasiCli>(linker, Guest::cli)?;
+    cli::terminal_input::add_to_linker::<_, WasiCli>(linker, Guest::cli)?;
+    cli::terminal_output::add_to_linker::<_, WasiCli>(linker, Guest::cli)?;
+    cli::terminal_stdin::add_to_linker::<_, WasiCli>(linker, Guest::cli)?;
+    cli::terminal_stdout::add_to_linker::<_, WasiCli>(linker, Guest::cli)?;
+    cli::terminal_stderr::add_to_linker::<_, WasiCli>(linker, Guest::cli)?;
     p3::clocks::add_to_linker(linker)?;
-    p3::filesystem::add_to_linker(linker)?;
     p3::random::add_to_linker(linker)?;
     filesystem::add_wasi3_to_linker(linker)?;
     sockets::add_wasi3_to_linker(linker)?;
     environment::add_wasi3_to_linker(linker)?;
-    wasmtime_wasi_http::p3::add_to_linker(linker)?;
-    client::add_to_linker::<_, HasClient>(linker.allow_shadowing(true), Guest::http)?;
-    linker.allow_shadowing(false);
-    Ok(())
+    http_types::add_to_linker::<_, WasiHttp>(linker, Guest::http)?;
+    client::add_to_linker::<_, HasClient>(linker, Guest::http)
 }
 
 /// wasmtime's HTTP client of WASI 0.3, but a component's request without a host reaches its router.

@@ -30,8 +30,7 @@ use crate::wasi::sockets::wasi1::{MODULE, enter, errno};
 /// The alignment of every value in a call's own memory.
 const ALIGN: usize = 8;
 
-/// Replaces the functions of WASI 0.1 that take a path or write to a file. The linker must allow
-/// shadowing.
+/// Links the functions of WASI 0.1 that take a path or write to a file.
 pub(crate) fn add_to_linker(linker: &mut Linker<Guest>) -> wasmtime::Result<()> {
     // Links a function whose body has the guest and its memory under these names.
     macro_rules! link {

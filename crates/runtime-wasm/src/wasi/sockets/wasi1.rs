@@ -30,7 +30,7 @@ pub(crate) const MODULE: &str = "wasi_snapshot_preview1";
 /// The most subscriptions of one wait that includes sockets.
 const SUBSCRIPTIONS_MAX: u32 = 16_384;
 
-/// Replaces the functions of WASI 0.1 that apply to sockets. The linker must allow shadowing.
+/// Links the functions of WASI 0.1 that apply to sockets.
 pub(crate) fn add_to_linker(linker: &mut Linker<Guest>) -> wasmtime::Result<()> {
     // Each row has a function, its arguments after the descriptor, and how to call it for a socket
     // and for any other descriptor.

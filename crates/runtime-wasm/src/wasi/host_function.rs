@@ -1,0 +1,60 @@
+//! Links host functions as function pointers.
+//!
+//! wasmtime compiles its call glue, about 5,000 lines of LLVM IR, once for each type of closure.
+//! All function pointers of one signature have the same type, so they share one copy.
+
+use std::pin::Pin;
+
+use wasmtime::component::{Accessor, ComponentNamedList, Lift, LinkerInstance, Lower};
+use wasmtime::{Result, StoreContextMut};
+
+use crate::container::guest::Guest;
+
+type Store<'a> = StoreContextMut<'a, Guest>;
+type Returned<'a, R> = dyn Future<Output = Result<R>> + Send + 'a;
+
+/// The `func_wrap` methods of [`LinkerInstance`], for closures that capture nothing.
+pub(crate) trait Define<P, R> {
+    /// Like [`LinkerInstance::func_wrap`].
+    fn define(&mut self, name: &str, function: fn(Store<'_>, P) -> Result<R>) -> Result<()>;
+
+    /// Like [`LinkerInstance::func_wrap_async`].
+    fn define_async(
+        &mut self,
+        name: &str,
+        function: fn(Store<'_>, P) -> Box<Returned<'_, R>>,
+    ) -> Result<()>;
+
+    /// Like [`LinkerInstance::func_wrap_concurrent`].
+    fn define_concurrent(
+        &mut self,
+        name: &str,
+        function: fn(&Accessor<Guest>, P) -> Pin<Box<Returned<'_, R>>>,
+    ) -> Result<()>;
+}
+
+impl<P, R> Define<P, R> for LinkerInstance<'_, Guest>
+where
+    P: ComponentNamedList + Lift + 'static,
+    R: ComponentNamedList + Lower + 'static,
+{
+    fn define(&mut self, name: &str, function: fn(Store<'_>, P) -> Result<R>) -> Result<()> {
+        self.func_wrap(name, function)
+    }
+
+    fn define_async(
+        &mut self,
+        name: &str,
+        function: fn(Store<'_>, P) -> Box<Returned<'_, R>>,
+    ) -> Result<()> {
+        self.func_wrap_async(name, function)
+    }
+
+    fn define_concurrent(
+        &mut self,
+        name: &str,
+        function: fn(&Accessor<Guest>, P) -> Pin<Box<Returned<'_, R>>>,
+    ) -> Result<()> {
+        self.func_wrap_concurrent(name, function)
+    }
+}
