@@ -3,16 +3,25 @@
 //! The settings are those of k3s' `registries.yaml`; the caller parses such a file into
 //! [`Registries`].
 
+#[cfg(not(feature = "registry"))]
+mod absent;
 mod archive;
 mod artifact;
 mod endpoint;
+#[cfg(feature = "registry")]
 mod error;
+#[cfg(feature = "registry")]
 mod fetch;
+mod fetched;
+#[cfg(feature = "registry")]
 mod layer;
 mod manifest;
+#[cfg(feature = "registry")]
 mod push;
+#[cfg(feature = "registry")]
 mod token;
 pub(crate) mod unpack;
+#[cfg(feature = "registry")]
 mod visitor;
 mod zstd;
 
@@ -23,12 +32,17 @@ use coracle_outbound::{Alpn, Authorities, CertifiedKey, Reach, TlsClient, Trust}
 use coracle_runtime::{Login, repository_of};
 use regex::Regex;
 
+#[cfg(not(feature = "registry"))]
+pub use absent::Fetcher;
 pub(crate) use archive::Archive;
 pub use archive::is_wasm_archive;
 pub(crate) use artifact::Described;
 pub use endpoint::{Endpoint, EndpointError};
-pub use fetch::{Contents, Fetched, Fetcher};
+#[cfg(feature = "registry")]
+pub use fetch::Fetcher;
+pub use fetched::{Contents, Fetched};
 pub(crate) use manifest::OciDescriptor;
+#[cfg(feature = "registry")]
 pub use push::{PushError, push};
 
 /// The settings of every registry that has none of its own.

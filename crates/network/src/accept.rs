@@ -51,7 +51,7 @@ pub async fn connections<Serving>(
                 place,
                 ended: ended.clone(),
             };
-            let task = tokio::spawn(async move {
+            let task = crate::task::spawn(async move {
                 let _ending = ending;
                 serving.await;
             });

@@ -9,21 +9,29 @@ use std::net::IpAddr;
 use coracle_api::ObjectKey;
 use coracle_api::resources::SERVICES;
 
+#[cfg(feature = "daemon")]
 mod answer;
+#[cfg(feature = "daemon")]
 mod message;
 pub(crate) mod names;
+#[cfg(feature = "daemon")]
 mod server;
+#[cfg(feature = "daemon")]
 mod upstream;
+#[cfg(feature = "daemon")]
 mod zone;
 
-#[cfg(target_os = "linux")]
+#[cfg(all(feature = "daemon", target_os = "linux"))]
 pub(crate) use answer::answer;
+#[cfg(feature = "daemon")]
 pub(crate) use answer::connect;
-#[cfg(target_os = "linux")]
+#[cfg(all(feature = "daemon", target_os = "linux"))]
 pub(crate) use message::Transport;
+#[cfg(feature = "daemon")]
 pub use server::Server;
-#[cfg(target_os = "linux")]
+#[cfg(all(feature = "daemon", target_os = "linux"))]
 pub(crate) use server::serve_datagrams;
+#[cfg(feature = "daemon")]
 pub use upstream::Upstream;
 
 /// The Service by which pods find the DNS.
@@ -34,6 +42,18 @@ pub(crate) fn service() -> ObjectKey {
 /// The address at which containers find the DNS: that of the Service `kube-dns`.
 pub fn address(view: &coracle_store::View) -> Option<IpAddr> {
     crate::dialer::service(view, &service())?.address()
+}
+
+/// A connection to the DNS in a build without its server. The connection is already closed.
+///
+/// Guests that resolve names through WASI never get here, because the Dialer answers them.
+#[cfg(not(feature = "daemon"))]
+pub(crate) fn connect(_plane: &std::sync::Arc<crate::DataPlane>) -> coracle_runtime::ByteStream {
+    use tokio_util::compat::TokioAsyncReadCompatExt as _;
+
+    tracing::warn!("a pod sent a DNS query, but Coracle was built without the feature `daemon`");
+    let (closed, _) = tokio::io::duplex(1);
+    Box::pin(closed.compat())
 }
 
 /// The port of DNS.

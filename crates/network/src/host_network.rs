@@ -180,7 +180,7 @@ impl HostNetwork {
         let _guard = closed.clone().drop_guard();
         let plane = Arc::clone(&self.plane);
         let handshakes = Arc::default();
-        tokio::spawn(sockets.serve(
+        crate::task::spawn(sockets.serve(
             plane,
             Arc::clone(&self.privileged),
             Arc::clone(&handshakes),

@@ -226,7 +226,7 @@ impl Ingresses {
                 Ok(listener) => {
                     let closed = self.shared.proxy.plane.shutdown.child_token();
                     let acceptor = is_tls.then(|| self.acceptor.clone());
-                    tokio::spawn(listen::serve(
+                    crate::task::spawn(listen::serve(
                         Arc::clone(&self.shared),
                         listener,
                         acceptor,

@@ -8,6 +8,18 @@
 //! This crate reads the state in views and writes only status and Events, through the API. It does
 //! not know consensus, the API server's handlers or how members talk to each other: the driver
 //! gives it [`Pods`] and [`Api`].
+//!
+//! The parts that serve clients outside the process need the feature `daemon`: the ports of
+//! Services, Ingresses, the DNS server and the host's network.
+
+#![cfg_attr(
+    not(feature = "daemon"),
+    allow(
+        dead_code,
+        unused_imports,
+        reason = "the Dialer shares its modules with the servers"
+    )
+)]
 
 pub mod accept;
 pub mod carry;
@@ -16,8 +28,9 @@ pub mod dns;
 
 pub mod extension;
 pub mod guest_http;
-#[cfg(target_os = "linux")]
+#[cfg(all(feature = "daemon", target_os = "linux"))]
 pub mod host_network;
+#[cfg(feature = "daemon")]
 pub mod ingress;
 mod plane;
 mod range;
@@ -26,6 +39,7 @@ mod reserved;
 pub mod scale_to_zero;
 mod secrets;
 pub mod services;
+pub mod task;
 #[cfg(test)]
 mod testing;
 pub mod traffic;

@@ -48,6 +48,7 @@ pub struct DataPlane {
     /// The held connections, and the Deployments that they start.
     pub scaler: Scaler,
     /// The resolvers for names outside the cluster.
+    #[cfg(feature = "daemon")]
     pub upstream: crate::dns::Upstream,
     /// Cancelled when the member stops: everything that is served here ends.
     pub shutdown: CancellationToken,

@@ -41,6 +41,7 @@ const PORTS_MAX: usize = 8_192;
 
 /// Opens the ports of Services on an address of this machine, and serves them until the member
 /// stops.
+#[cfg(feature = "daemon")]
 pub fn serve(
     plane: Arc<DataPlane>,
     address: IpAddr,
@@ -216,7 +217,7 @@ impl Ports {
         match door.protocol {
             Protocol::Udp => {
                 let socket = UdpSocket::bind(address).await?;
-                tokio::spawn(datagrams::serve(
+                crate::task::spawn(datagrams::serve(
                     plane,
                     socket,
                     behind.clone(),
@@ -226,14 +227,14 @@ impl Ports {
             Protocol::Tcp => {
                 let listener = TcpListener::bind(address).await?;
                 if behind.purpose == Purpose::Health {
-                    tokio::spawn(health::serve(
+                    crate::task::spawn(health::serve(
                         plane,
                         listener,
                         behind.service.clone(),
                         closed.clone(),
                     ));
                 } else {
-                    tokio::spawn(door::accept(
+                    crate::task::spawn(door::accept(
                         plane,
                         listener,
                         behind.clone(),

@@ -121,6 +121,7 @@ pub(crate) fn plane(
         addresses: crate::dialer::Addresses::default(),
         traffic: Arc::default(),
         scaler: crate::scale_to_zero::Scaler::default(),
+        #[cfg(feature = "daemon")]
         upstream: crate::dns::Upstream::new(Vec::new(), range(43)),
         shutdown: tokio_util::sync::CancellationToken::new(),
     })

@@ -243,6 +243,8 @@ impl DockerRuntime {
 
     fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
         if let Some(threads) = &self.threads {
+            // Boxed, so that all these tasks share one copy of tokio's task machinery.
+            let work: BoxFuture<'static, ()> = Box::pin(work);
             threads.spawn(work);
         }
     }

@@ -12,7 +12,6 @@ use coracle_runtime::{ImageError, ImageInfo, Login, canonical_image_name};
 use futures_util::future::BoxFuture;
 use http::header::ACCEPT;
 use http::{HeaderValue, Method};
-use tempfile::NamedTempFile;
 use tokio::sync::Semaphore;
 
 use super::artifact::{
@@ -24,7 +23,7 @@ use super::manifest::{
 };
 use super::unpack::Tree;
 use super::visitor::{Purpose, Visitor};
-use super::{Reference, Registries, Source, is_digest, layer};
+use super::{Contents, Fetched, Reference, Registries, Source, is_digest, layer};
 use crate::digest::digest;
 use crate::files::{IMAGE_SIZE_MAX, ImageConfig, Unpacked};
 use crate::store::{Image, ImageStore};
@@ -46,28 +45,6 @@ pub struct Fetcher {
     permits: Semaphore,
     /// One lock for each content being fetched, so that two images download a shared content once.
     contents: Mutex<BTreeMap<String, Weak<tokio::sync::Mutex<()>>>>,
-}
-
-/// A fetched image, for [`ImageStore::keep`].
-#[derive(Debug)]
-pub struct Fetched {
-    /// The digest of the manifest that the name led to.
-    pub manifest: String,
-    /// The surroundings of the program.
-    pub config: ImageConfig,
-    /// The program.
-    pub contents: Contents,
-    /// The files of an image with a file system.
-    pub files: Option<Unpacked>,
-}
-
-/// The program of a fetched image.
-#[derive(Debug)]
-pub enum Contents {
-    /// The store has it already, under this digest.
-    Known(String),
-    /// A whole and verified file.
-    File(NamedTempFile),
 }
 
 /// An accepted login, with the manifest that the name resolves to.

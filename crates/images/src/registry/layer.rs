@@ -1,11 +1,10 @@
 //! Layers: streamed into files, gone on with where a connection broke, verified.
 
-use std::io::{Read, Seek, SeekFrom};
+use std::io::SeekFrom;
 use std::path::Path;
 use std::time::Duration;
 
 use coracle_outbound::{HttpError, Response};
-use flate2::read::MultiGzDecoder;
 use http::header::RANGE;
 use http::{HeaderValue, Method, StatusCode};
 use tempfile::NamedTempFile;
@@ -16,7 +15,6 @@ use super::error::Failure;
 use super::fetch::{Stopped, check_size};
 use super::manifest::OciDescriptor;
 use super::visitor::Visitor;
-use super::zstd::Frames;
 use crate::digest::{digest, digest_of};
 use crate::files::open_program;
 
@@ -25,8 +23,6 @@ use crate::files::open_program;
 const RESUMES_MAX: u32 = 4;
 /// The wait before that.
 const RESUME_AFTER: Duration = Duration::from_millis(500);
-const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
-const ZSTD_MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
 
 /// A small blob, whole and verified.
 pub(super) async fn small(visitor: &Visitor, blob: &OciDescriptor) -> Result<Vec<u8>, Stopped> {
@@ -174,19 +170,6 @@ pub(super) async fn wasm(file: NamedTempFile) -> Result<NamedTempFile, Stopped> 
         })),
     })
     .await
-}
-
-/// The archive in a layer, from its beginning.
-pub(super) fn decompressed(mut layer: &std::fs::File) -> std::io::Result<Box<dyn Read + '_>> {
-    let mut magic = [0; 4];
-    layer.rewind()?;
-    let count = layer.read(&mut magic)?;
-    layer.rewind()?;
-    Ok(match &magic[..count] {
-        magic if magic.starts_with(&GZIP_MAGIC) => Box::new(MultiGzDecoder::new(layer)),
-        magic if magic.starts_with(&ZSTD_MAGIC) => Box::new(Frames::new(layer)),
-        _ => Box::new(layer),
-    })
 }
 
 /// Work on files, off the threads that answer.

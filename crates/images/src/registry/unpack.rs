@@ -12,11 +12,12 @@ use std::io::{
 };
 use std::path::{Component, Path, PathBuf};
 
+use flate2::read::MultiGzDecoder;
 use tar::{Archive, Entry, EntryType};
 use tempfile::{NamedTempFile, TempDir};
 
-use super::layer::decompressed;
 use super::manifest::OciDescriptor;
+use super::zstd::Frames;
 use crate::digest::digest_of;
 use crate::files::content_name;
 
@@ -276,6 +277,22 @@ fn each_entry(
         allowance.set(HEADER_BYTES_MAX);
     }
     Ok(())
+}
+
+/// The archive in a layer, from its beginning.
+pub(super) fn decompressed(mut layer: &File) -> io::Result<Box<dyn Read + '_>> {
+    const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
+    const ZSTD_MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
+
+    let mut magic = [0; 4];
+    layer.rewind()?;
+    let count = layer.read(&mut magic)?;
+    layer.rewind()?;
+    Ok(match &magic[..count] {
+        magic if magic.starts_with(&GZIP_MAGIC) => Box::new(MultiGzDecoder::new(layer)),
+        magic if magic.starts_with(&ZSTD_MAGIC) => Box::new(Frames::new(layer)),
+        _ => Box::new(layer),
+    })
 }
 
 #[cfg(test)]

@@ -103,7 +103,7 @@ pub(crate) async fn by_socket(address: SocketAddr) -> io::Result<ByteStream> {
     let socket = UdpSocket::bind(any).await?;
     socket.connect(address).await?;
     let (ours, theirs) = tokio::io::duplex(BUFFER_BYTES);
-    tokio::spawn(async move {
+    crate::task::spawn(async move {
         let _ = carry(&socket, ours).await;
     });
     Ok(Box::pin(theirs.compat()))

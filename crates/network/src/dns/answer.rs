@@ -109,7 +109,7 @@ fn answer_here(plane: &DataPlane, question: &Question) -> (Reply, Option<hickory
 pub(crate) fn connect(plane: &Arc<DataPlane>) -> ByteStream {
     let (ours, theirs) = tokio::io::duplex(64 << 10);
     let plane = Arc::clone(plane);
-    tokio::spawn(async move { serve_stream(&plane, ours).await });
+    crate::task::spawn(async move { serve_stream(&plane, ours).await });
     Box::pin(theirs.compat())
 }
 

@@ -66,7 +66,7 @@ impl Server {
             let datagrams =
                 serve_datagrams(Arc::clone(&plane), Arc::new(self.datagrams), closed.clone());
             // Datagrams have a task of their own, so that none of them polls the listener.
-            let datagrams = tokio::spawn(datagrams);
+            let datagrams = crate::task::spawn(datagrams);
             serve_connections(plane, self.connections, closed).await;
             let _ = datagrams.await;
         })
@@ -114,7 +114,7 @@ pub(crate) async fn serve_datagrams(
                 };
                 let plane = Arc::clone(&plane);
                 let socket = Arc::clone(&socket);
-                tokio::spawn(async move {
+                crate::task::spawn(async move {
                     if let Some(reply) = asks.answer(&plane).await {
                         let _ = socket.send_to(&reply, client).await;
                     }

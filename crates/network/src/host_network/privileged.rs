@@ -109,7 +109,7 @@ impl Work {
                 let queue = Queue::bind()?;
                 let stream = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await?;
                 let source = stream.local_addr()?;
-                tokio::spawn(relay(queue, stream));
+                crate::task::spawn(relay(queue, stream));
                 Ok(source.to_string())
             }
         }
@@ -302,7 +302,7 @@ impl Helper {
         let (orders, asked) = mpsc::channel(ORDERS_MAX);
         Ok(Self {
             orders,
-            ended: tokio::spawn(ask(stream, asked)),
+            ended: crate::task::spawn(ask(stream, asked)),
         })
     }
 }

@@ -74,7 +74,7 @@ impl Handshakes {
             ));
         }
         stream.set_nodelay(true)?;
-        Ok(tokio::spawn(async move {
+        Ok(crate::task::spawn(async move {
             let (input, mut output) = stream.split();
             let (verdicts, mut decided) = mpsc::channel(HANDSHAKES_MAX);
             let reading = async {
@@ -85,7 +85,7 @@ impl Handshakes {
                     } else {
                         let deciding =
                             Arc::clone(&self).decide(Arc::clone(&plane), syn, verdicts.clone());
-                        tokio::spawn(closed.clone().run_until_cancelled_owned(deciding));
+                        crate::task::spawn(closed.clone().run_until_cancelled_owned(deciding));
                     }
                 }
             };
@@ -280,9 +280,9 @@ pub(super) fn know(
     let plane = Arc::clone(plane);
     let closed = closed.clone();
     if is_dns(&plane, to) {
-        tokio::spawn(dns::serve_datagrams(plane, socket, closed));
+        crate::task::spawn(dns::serve_datagrams(plane, socket, closed));
     } else {
-        tokio::spawn(take(plane, socket, to, closed));
+        crate::task::spawn(take(plane, socket, to, closed));
     }
     Ok(port)
 }
@@ -376,7 +376,7 @@ async fn receive(
                 continue;
             };
             let plane = Arc::clone(plane);
-            tokio::spawn(async move {
+            crate::task::spawn(async move {
                 if let Some(answer) = dns::answer(&plane, &datagram, dns::Transport::Udp).await {
                     let _ = reply.send_to(&answer, from).await;
                 }

@@ -11,9 +11,10 @@ use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
 use tokio_rustls::TlsAcceptor;
+use tokio_rustls::server::TlsStream;
+use tokio_util::either::Either;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -31,6 +32,9 @@ const HEAD_TIMEOUT: Duration = Duration::from_secs(30);
 const HEAD_BYTES_MAX: usize = 64 << 10;
 /// How long requests may take to end when the socket is closed.
 const END_WAIT: Duration = Duration::from_secs(5);
+
+/// A client's connection. With one type for both kinds, hyper's servers are compiled only once.
+type Stream = Either<accept::Connection, TlsStream<accept::Connection>>;
 
 /// Takes connections until it is closed; with an acceptor over TLS.
 pub(super) async fn serve(
@@ -66,10 +70,10 @@ async fn connection(
         is_https: acceptor.is_some(),
     };
     let Some(acceptor) = acceptor else {
-        return requests(shared, stream, client, closed).await;
+        return requests(shared, Either::Left(stream), client, closed).await;
     };
     match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await {
-        Ok(Ok(stream)) => requests(shared, stream, client, closed).await,
+        Ok(Ok(stream)) => requests(shared, Either::Right(stream), client, closed).await,
         Ok(Err(error)) => tracing::debug!(%from, %error, "a TLS handshake with an Ingress failed"),
         Err(_) => tracing::debug!(%from, "a TLS handshake with an Ingress took too long"),
     }
@@ -77,7 +81,7 @@ async fn connection(
 
 async fn requests(
     shared: &Arc<Shared>,
-    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    stream: Stream,
     client: Client,
     closed: &CancellationToken,
 ) {

@@ -194,7 +194,7 @@ impl Pool {
             return Ok((response, None));
         }
         let pool = Arc::clone(self);
-        tokio::spawn(async move {
+        crate::task::spawn(async move {
             if let Sender::Http1(sender) = &mut lease.sender
                 && sender.ready().await.is_ok()
             {
@@ -226,7 +226,7 @@ impl Pool {
         });
         state.count += 1;
         if !std::mem::replace(&mut state.is_swept, true) {
-            tokio::spawn(Arc::clone(self).sweep());
+            crate::task::spawn(Arc::clone(self).sweep());
         }
     }
 

@@ -142,7 +142,7 @@ pub(crate) fn relay(
         let client = upgrade.ok_or_else(|| unreachable("it switches protocols unasked"))?;
         let here = hyper::upgrade::on(&mut response);
         let shutdown = plane.shutdown.clone();
-        tokio::spawn(async move {
+        crate::task::spawn(async move {
             let _permit = permit;
             shutdown
                 .run_until_cancelled(both_upgraded(here, client))

@@ -164,7 +164,7 @@ impl Coding {
 pub(super) fn messages(socket: WebSocket, coding: Coding) -> (Outgoing, Incoming) {
     let (mut sink, source) = socket.split();
     let (outgoing, mut pieces) = mpsc::channel::<Bytes>(PIECES_MAX);
-    tokio::spawn(async move {
+    crate::task::spawn(async move {
         while let Some(piece) = pieces.recv().await {
             if sink.send(coding.encode(piece)).await.is_err() {
                 return;
@@ -220,14 +220,14 @@ where
             "unable to upgrade: the server speaks {spoken} only"
         )));
     };
-    tokio::spawn(async move {
+    crate::task::spawn(async move {
         let connection = match upgrade.await {
             Ok(connection) => TokioIo::new(connection),
             Err(error) => return tracing::debug!(%error, "a connection was not upgraded"),
         };
         let (reader, mut writer) = tokio::io::split(connection);
         let (outgoing, mut pieces) = mpsc::channel::<Bytes>(PIECES_MAX);
-        tokio::spawn(async move {
+        crate::task::spawn(async move {
             while let Some(piece) = pieces.recv().await {
                 if writer.write_all(&piece).await.is_err() {
                     return;

@@ -1,0 +1,50 @@
+//! Stands in for the registry client in a build without the feature `registry`. Every pull fails
+//! with an error that names the feature.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use coracle_runtime::{ImageError, ImageInfo, Login};
+use futures_util::FutureExt as _;
+use futures_util::future::{BoxFuture, ready};
+
+use super::Registries;
+use crate::store::{Image, ImageStore};
+
+/// Refuses to fetch images, because this build lacks the feature `registry`.
+#[derive(Debug)]
+pub struct Fetcher(());
+
+impl Fetcher {
+    /// Takes the arguments of the real client.
+    pub fn new(_registries: Registries, _dir: PathBuf) -> Self {
+        Self(())
+    }
+
+    /// Always fails with [`ImageError::Pull`].
+    pub fn fetch<'a>(
+        &'a self,
+        _store: &'a Arc<ImageStore>,
+        name: &'a str,
+        _canonical: &'a str,
+        _logins: &'a [Login],
+    ) -> BoxFuture<'a, Result<(Image, ImageInfo), ImageError>> {
+        ready(Err(needs_feature(name))).boxed()
+    }
+
+    /// Always fails with [`ImageError::Pull`].
+    pub fn unpack<'a>(
+        &'a self,
+        name: &'a str,
+        _logins: &'a [Login],
+        _directory: PathBuf,
+    ) -> BoxFuture<'a, Result<(), ImageError>> {
+        ready(Err(needs_feature(name))).boxed()
+    }
+}
+
+fn needs_feature(image: &str) -> ImageError {
+    ImageError::Pull(format!(
+        "cannot pull image {image:?}: Coracle was built without the feature `registry`"
+    ))
+}
