@@ -62,6 +62,8 @@ impl ClusterBuilder {
     /// The new member needs its own data directory, and an address at which the others reach it
     /// ([`Self::data_dir`], [`Self::listen`]).
     ///
+    /// Requires the feature `daemon`.
+    ///
     /// If the directory already holds a member, that member restarts and the token may be empty. It
     /// also looks for the other members at the address, which helps when all of them have moved.
     ///
@@ -291,6 +293,8 @@ impl ClusterBuilder {
     /// Serves the API over HTTPS at this address. Port 0 picks a free port. Without an address the
     /// cluster opens no socket.
     ///
+    /// Requires the feature `daemon`.
+    ///
     /// ```
     /// # #[tokio::main]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -407,6 +411,8 @@ impl ClusterBuilder {
 
     /// Opens the node ports of Services on this address. The default is the address of
     /// [`Self::listen`]; without either they stay closed.
+    ///
+    /// Requires the feature `daemon`.
     #[must_use]
     pub fn node_port_address(mut self, address: IpAddr) -> Self {
         self.config.node_port_address = Some(address);
@@ -416,6 +422,8 @@ impl ClusterBuilder {
     /// Serves the cluster's DNS at this address, over UDP and TCP; port 0 picks a free port
     /// ([`Cluster::dns_address`]). Pods do not need this option: WebAssembly pods resolve names in
     /// the process, and containers ask the Service `kube-dns`.
+    ///
+    /// Requires the feature `daemon`.
     #[must_use]
     pub fn dns_address(mut self, address: SocketAddr) -> Self {
         self.config.dns_address = Some(address);
@@ -435,6 +443,8 @@ impl ClusterBuilder {
     }
 
     /// Adds a resolver for names outside the cluster. Such resolvers replace the machine's own.
+    ///
+    /// Requires the feature `daemon`.
     #[must_use]
     pub fn dns_upstream(mut self, resolver: SocketAddr) -> Self {
         self.config.dns_upstreams.push(resolver);
@@ -445,6 +455,8 @@ impl ClusterBuilder {
     /// Linux and root. The cluster installs one nftables table, two iptables rules and two routes,
     /// and removes them when it stops. Only one process of a machine can do so. The node condition
     /// `coracle.dev/HostNetwork` shows the state.
+    ///
+    /// Requires the feature `daemon`.
     #[must_use]
     pub fn host_network(mut self) -> Self {
         self.config.host_network = true;
@@ -453,6 +465,8 @@ impl ClusterBuilder {
 
     /// Serves Ingresses over HTTP at this address, on every node. The socket opens with the first
     /// Ingress.
+    ///
+    /// Requires the feature `daemon`.
     #[must_use]
     pub fn ingress_http(mut self, address: SocketAddr) -> Self {
         self.config.ingress_http = Some(address);
@@ -461,6 +475,8 @@ impl ClusterBuilder {
 
     /// Serves Ingresses over HTTPS at this address, on every node. The socket opens with the first
     /// Ingress.
+    ///
+    /// Requires the feature `daemon`.
     #[must_use]
     pub fn ingress_https(mut self, address: SocketAddr) -> Self {
         self.config.ingress_https = Some(address);
@@ -509,6 +525,8 @@ impl ClusterBuilder {
     /// Configures how nodes reach registries: mirrors, plain HTTP and certificate authorities. By
     /// default nodes use HTTPS, and HTTP for a registry on this machine. Under virtual time nodes
     /// contact no registry.
+    ///
+    /// Requires the feature `registry`.
     #[cfg(feature = "wasm")]
     #[must_use]
     pub fn registries(mut self, registries: crate::Registries) -> Self {

@@ -135,8 +135,10 @@ impl Cluster {
     /// Why this process cannot route the host's network ([`ClusterBuilder::host_network`]); `None`
     /// if nothing prevents it.
     pub fn host_network_missing(&self) -> Option<String> {
-        #[cfg(target_os = "linux")]
+        #[cfg(all(feature = "daemon", target_os = "linux"))]
         return self.members.process.privileged.missing();
+        #[cfg(all(not(feature = "daemon"), target_os = "linux"))]
+        return Some("routes to Services and pods need Coracle's feature `daemon`".into());
         #[cfg(not(target_os = "linux"))]
         return Some(
             "routes from this machine and its containers to Services and pods need Linux".into(),
@@ -231,8 +233,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// A client for the functions that the components of `target` export. [`coracle_node_driver::component`] has
-    /// an example.
+    /// A client for the functions that the components of `target` export.
+    /// [`coracle_node_driver::component`] has an example.
     ///
     /// Name the target as `service/pricing`, or with a namespace as `shop/service/pricing`. It is a
     /// Service, Pod, Deployment, StatefulSet, DaemonSet or ReplicaSet, and need not exist yet. Only

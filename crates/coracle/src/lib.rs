@@ -41,11 +41,22 @@
 //! This crate is the embedding API. The `coracle-*` crates below it implement the cluster, and have
 //! no stable API of their own.
 //!
+//! # Features
+//!
+//! The default features are enough to run local WebAssembly plugins inside your process.
+//!
 //! | feature | effect |
 //! | --- | --- |
-//! | `wasm` (default) | runs pods as WebAssembly |
-//! | `docker` | runs pods on Docker Engine; includes `wasm` |
+//! | `wasm` (default) | runs pods as WebAssembly, from images that the program adds |
+//! | `registry` | pulls WebAssembly images from registries; includes `wasm` |
+//! | `daemon` | serves clients and other machines: the HTTPS listener, joining, mDNS discovery, node ports, Ingresses, the DNS server and the dashboard |
+//! | `docker` | runs pods on Docker Engine, on Linux; includes `wasm`, `registry` and `daemon` |
+//! | `redis` | keeps the guests' keys on a Valkey or Redis server; includes `wasm` |
 //! | `client` | provides an in-process `kube::Client`, and `Search`, which finds the bugs of a controller |
+//!
+//! Without `daemon`, [`ClusterBuilder::start`] rejects every option that would open a socket.
+//! Without `registry`, a pod whose image must be pulled waits in `ErrImagePull`. Both errors name
+//! the feature.
 
 #![warn(missing_docs)]
 

@@ -24,7 +24,7 @@ pub use coracle_member::stand_in::StandIn;
 pub use coracle_node_driver::backup::claim_in_backup;
 pub use coracle_node_driver::claims::{LocalVolume, local_volumes, shell_word};
 pub use coracle_node_driver::images::{Image, ImageDirectory};
-#[cfg(feature = "wasm")]
+#[cfg(feature = "registry")]
 pub use coracle_node_driver::registries::push_image;
 pub use coracle_replica::member_file::{last_address, last_members};
 

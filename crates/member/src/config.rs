@@ -10,6 +10,7 @@ use coracle_node::Capacity;
 use coracle_node::fake::Script;
 use coracle_node_driver::images::Image;
 use coracle_peers::join::JoinOptions;
+use coracle_replica::{Error, ErrorKind};
 use coracle_runtime::canonical_image_name;
 use coracle_runtime_function::Function;
 use coracle_server::audit::AuditOptions;
@@ -118,7 +119,37 @@ pub struct ClusterConfig {
     pub are_interfaces_unrestricted: bool,
 }
 
+/// The error for a method of `ClusterBuilder` that this build cannot honor.
+///
+/// [`ClusterConfig::check_features`] returns it before anything starts. The functions that open
+/// sockets return it behind `if cfg!(..)` too, so that rustc generates no code for their bodies.
+pub(crate) fn needs_daemon(method: &str) -> Error {
+    let message = format!("`ClusterBuilder::{method}` needs Coracle's feature `daemon`");
+    Error::new(ErrorKind::Invalid, message)
+}
+
 impl ClusterConfig {
+    /// Rejects the options that need a feature which this build lacks.
+    pub(crate) fn check_features(&self) -> Result<(), Error> {
+        if cfg!(feature = "daemon") {
+            return Ok(());
+        }
+        let options = [
+            ("join", self.join.is_some()),
+            ("listen", self.listen.is_some()),
+            ("node_port_address", self.node_port_address.is_some()),
+            ("ingress_http", self.ingress_http.is_some()),
+            ("ingress_https", self.ingress_https.is_some()),
+            ("dns_address", self.dns_address.is_some()),
+            ("dns_upstream", !self.dns_upstreams.is_empty()),
+            ("host_network", self.host_network),
+        ];
+        match options.into_iter().find(|(_, is_set)| *is_set) {
+            Some((method, _)) => Err(needs_daemon(method)),
+            None => Ok(()),
+        }
+    }
+
     /// The feature level that the members claim.
     pub(crate) fn level(&self) -> u32 {
         self.feature_level.unwrap_or(coracle_engine::FEATURE_LEVEL)

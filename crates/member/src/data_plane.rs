@@ -24,6 +24,7 @@ use futures_util::{StreamExt as _, stream};
 
 use crate::member::{Member, Process};
 
+#[cfg(feature = "daemon")]
 mod edge;
 
 /// The nodes of this process, and the members on other machines.
@@ -138,6 +139,14 @@ pub(crate) fn ranges(options: &ServerOptions) -> (Range, Range) {
 
 /// Starts what a member serves beside its API: ports of Services, Ingresses, the host's network and
 /// the DNS. Gives the address of the DNS where the member serves it at one of this machine.
+#[cfg_attr(
+    not(feature = "daemon"),
+    expect(
+        unused_variables,
+        clippy::unused_async,
+        reason = "only the servers need them"
+    )
+)]
 pub(crate) async fn start(
     process: &Process,
     member: &mut Member,
@@ -147,7 +156,10 @@ pub(crate) async fn start(
         "scale from zero",
         scale_from_zero(member.reconciler(), plane),
     );
-    edge::start(process, member).await
+    #[cfg(feature = "daemon")]
+    return edge::start(process, member).await;
+    #[cfg(not(feature = "daemon"))]
+    Ok(None)
 }
 
 /// Starts the stopped Deployments that this member's connections wait for, until the member stops.

@@ -17,8 +17,9 @@ use coracle_disk::{BackupSource, DataDirectory, LogLock, MemoryDisk, Wal};
 use coracle_engine::{AutopilotOptions, ControlPlane, ControlPlaneOptions, Priority};
 use coracle_network::DataPlane;
 use coracle_network::dialer::{Addresses, Turns};
+#[cfg(feature = "daemon")]
 use coracle_network::dns::Upstream;
-#[cfg(target_os = "linux")]
+#[cfg(all(feature = "daemon", target_os = "linux"))]
 use coracle_network::host_network::Privileged;
 use coracle_network::scale_to_zero::Scaler;
 use coracle_network::services::OpenPorts;
@@ -59,7 +60,7 @@ use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use crate::config::{ClusterClock, ClusterConfig};
+use crate::config::{ClusterClock, ClusterConfig, needs_daemon};
 use crate::control_loop::{ControlLoop, Disk, Waits};
 use crate::data_plane::{
     Ways, WeakApi, {self},
@@ -80,7 +81,7 @@ const NODE_SHUTDOWN_WAIT: Duration = Duration::from_secs(75);
 #[expect(missing_debug_implementations, reason = "it holds the cluster's keys")]
 pub struct Process {
     /// The process or helper that changes the host's network for them.
-    #[cfg(target_os = "linux")]
+    #[cfg(all(feature = "daemon", target_os = "linux"))]
     pub privileged: Arc<Privileged>,
     pub(crate) settings: ClusterConfig,
     pub keyring: Arc<Keyring>,
@@ -163,6 +164,9 @@ impl Process {
         else {
             return Ok(());
         };
+        if cfg!(not(feature = "daemon")) {
+            return Err(needs_daemon("listen"));
+        }
         let key = member_key(directory)?;
         let credentials = match &member_file.worker {
             Some(certificates) => Credentials::of_worker(member_file.id, certificates, key)?,
@@ -309,6 +313,7 @@ impl Process {
                 addresses: Addresses::default(),
                 traffic: Arc::clone(&self.traffic),
                 scaler: Scaler::default(),
+                #[cfg(feature = "daemon")]
                 upstream: Upstream::new(self.settings.dns_upstreams.clone(), service_range),
                 shutdown: replica.shutdown.clone(),
             }),
@@ -504,6 +509,9 @@ impl Member {
         network: &Arc<Network>,
         address: Option<SocketAddr>,
     ) -> Result<Self, Error> {
+        if cfg!(not(feature = "daemon")) {
+            return Err(needs_daemon("worker"));
+        }
         let id = network.me;
         let lock = Some(coracle_disk::lock(directory)?.lock());
         let (sender, inbox) = Inbox::open();
@@ -539,7 +547,7 @@ impl Member {
             interfaces: Vec::new(),
             reached: watch::Sender::default(),
         };
-        let brain = tokio::spawn(watched(
+        let brain = coracle_network::task::spawn(watched(
             "the worker",
             worker.run(inbox, publisher),
             move |why| supervisor.fail(why),
@@ -592,7 +600,8 @@ impl Member {
 
     fn watch(&mut self, name: &'static str, task: BoxFuture<'static, ()>, wait: Duration) {
         let supervisor = Arc::clone(&self.server.supervisor);
-        let handle = tokio::spawn(watched(name, task, move |why| supervisor.fail(why)));
+        let handle =
+            coracle_network::task::spawn(watched(name, task, move |why| supervisor.fail(why)));
         self.tasks.push(Task { name, handle, wait });
     }
 
@@ -603,6 +612,9 @@ impl Member {
         listener: TcpListener,
         address: SocketAddr,
     ) -> Result<(), Error> {
+        if cfg!(not(feature = "daemon")) {
+            return Err(needs_daemon("listen"));
+        }
         let server = Arc::clone(&self.server);
         let identity = process.keyring.identity();
         let member_file = process.directory.clone().zip(process.member_file.clone());
@@ -686,7 +698,7 @@ impl Member {
 /// Puts the brain on a thread of its own, or beside the caller under virtual time.
 fn spawn_brain(brain: ControlLoop, clock: ClusterClock) -> Result<JoinHandle<()>, Error> {
     if clock == ClusterClock::Virtual {
-        return Ok(tokio::spawn(brain.run()));
+        return Ok(coracle_network::task::spawn(brain.run()));
     }
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -708,7 +720,7 @@ fn spawn_brain(brain: ControlLoop, clock: ClusterClock) -> Result<JoinHandle<()>
         .map_err(|source| {
             Error::new(ErrorKind::Runtime, "cannot start the brain's thread").because(source)
         })?;
-    Ok(tokio::spawn(async move {
+    Ok(coracle_network::task::spawn(async move {
         if done.await.is_err() {
             // The member cannot continue without its brain. Its peers and its log still have every
             // write.

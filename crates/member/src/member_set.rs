@@ -363,7 +363,7 @@ impl MemberSet {
         if let Some(member) = member {
             member.cut(&self.process);
             let process = Arc::clone(&self.process);
-            let ending = tokio::spawn(async move {
+            let ending = coracle_network::task::spawn(async move {
                 member.stop(&process).await;
                 drop(running);
             });

@@ -13,9 +13,8 @@ use coracle_credentials::keyring::Keyring;
 use coracle_credentials::tls::random_token;
 use coracle_disk::{DataDirectory, Life, has_log};
 use coracle_engine::{MemberRecord, small_members};
-#[cfg(target_os = "linux")]
+#[cfg(all(feature = "daemon", target_os = "linux"))]
 use coracle_network::host_network::Privileged;
-use coracle_peers::join;
 use coracle_raft::MemberId;
 use coracle_replica::clock::Clock;
 use coracle_replica::member_file::MemberFile;
@@ -62,6 +61,7 @@ type Listeners = BTreeMap<MemberId, (TcpListener, SocketAddr)>;
 /// again.
 pub fn start(mut options: ClusterConfig) -> BoxFuture<'static, Result<MemberSet, Error>> {
     Box::pin(async move {
+        options.check_features()?;
         check(&options)?;
         let audit = options
             .audit
@@ -124,7 +124,7 @@ pub fn start(mut options: ClusterConfig) -> BoxFuture<'static, Result<MemberSet,
             .iter()
             .map(|(id, (_, address))| (*id, *address))
             .collect();
-        #[cfg(target_os = "linux")]
+        #[cfg(all(feature = "daemon", target_os = "linux"))]
         let privileged = {
             #[cfg(feature = "docker")]
             let helpers = docker::helpers(&options, &identity);
@@ -134,7 +134,7 @@ pub fn start(mut options: ClusterConfig) -> BoxFuture<'static, Result<MemberSet,
         };
         let (orders, taken) = mpsc::channel(ORDERS_MAX);
         let process = Arc::new(Process {
-            #[cfg(target_os = "linux")]
+            #[cfg(all(feature = "daemon", target_os = "linux"))]
             privileged,
             faults: options.allows_faults.then(Arc::default),
             settings: options,
@@ -454,11 +454,15 @@ async fn open_member_file(
             return Err(Error::new(ErrorKind::Invalid, message));
         }
         (Some(member_file), _) => member_file,
+        #[cfg(not(feature = "daemon"))]
+        (None, Some(_)) => return Err(crate::config::needs_daemon("join")),
+        #[cfg(feature = "daemon")]
         (None, Some(join)) => {
             if life == Life::Known {
                 return Err(Error::new(ErrorKind::Invalid, other_cluster(directory)));
             }
-            join::join(join, directory, name_of(options, MemberId(1)), address).await?
+            coracle_peers::join::join(join, directory, name_of(options, MemberId(1)), address)
+                .await?
         }
         (None, None) => MemberFile::founder(name_of(options, MemberId(1))),
     };

@@ -391,7 +391,7 @@ impl Effects {
         }
         let tell =
             move |event| drop(news.send(News::agent(Arc::clone(&node), Input::Runtime(event))));
-        tokio::spawn(
+        coracle_network::task::spawn(
             self.api
                 .replica()
                 .shutdown
@@ -423,7 +423,7 @@ impl Effects {
                     self.member,
                     &request,
                 );
-                tokio::spawn(async move {
+                coracle_network::task::spawn(async move {
                     let response = match refusal {
                         Some(status) => Response::json(status.code, status.to_json()),
                         None => api.respond(request).await,
@@ -436,7 +436,7 @@ impl Effects {
                 let real = self.real.get_mut(&node);
                 let keeper = real.as_ref().and_then(|real| real.keeper.clone());
                 let news = self.news.clone();
-                let saving = tokio::spawn(async move {
+                let saving = coracle_network::task::spawn(async move {
                     let result = if let Some(keeper) = keeper {
                         keeper.save(checkpoint).await
                     } else {

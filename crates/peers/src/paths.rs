@@ -294,7 +294,7 @@ impl Network {
     /// The bytes within a connection, as a stream of their own.
     fn contents(&self, carrier: Stream) -> DuplexStream {
         let (near, far) = duplex(BUFFER_BYTES);
-        tokio::spawn(
+        coracle_network::task::spawn(
             self.shutdown
                 .clone()
                 .run_until_cancelled_owned(both_ways(carrier, far)),

@@ -13,6 +13,7 @@ use tokio::time::sleep;
 
 use super::Network;
 
+#[cfg(feature = "daemon")]
 mod multicast;
 
 /// How often a member looks whether it misses another one.
@@ -33,7 +34,11 @@ pub async fn search(
     listening: SocketAddr,
     named: Option<String>,
 ) {
+    #[cfg(feature = "daemon")]
     let by_multicast = multicast::search(&network, &cluster, listening);
+    // Without the feature no member listens, so none can be announced.
+    #[cfg(not(feature = "daemon"))]
+    let by_multicast = async move { drop((cluster, listening)) };
     let searching = async {
         tokio::join!(
             by_multicast,

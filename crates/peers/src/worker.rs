@@ -259,17 +259,14 @@ impl Worker {
                 _ => continue,
             };
             let this = Arc::clone(self);
-            tokio::spawn(
-                self.replica
-                    .shutdown
-                    .clone()
-                    .run_until_cancelled_owned(async move {
-                        let answer = timeout(CALL_WAIT, this.call(&call)).await;
-                        reply.map(|reply| {
-                            reply.send(answer.unwrap_or_else(|_| Err(unknown("no answer in time"))))
-                        })
-                    }),
-            );
+            coracle_network::task::spawn(self.replica.shutdown.clone().run_until_cancelled_owned(
+                async move {
+                    let answer = timeout(CALL_WAIT, this.call(&call)).await;
+                    reply.map(|reply| {
+                        reply.send(answer.unwrap_or_else(|_| Err(unknown("no answer in time"))))
+                    })
+                },
+            ));
         }
     }
 

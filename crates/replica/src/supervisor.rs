@@ -62,7 +62,7 @@ pub async fn watched(
     task: impl Future<Output = ()> + Send + 'static,
     fail: impl FnOnce(String),
 ) {
-    if let Err(error) = tokio::spawn(task).await
+    if let Err(error) = coracle_network::task::spawn(task).await
         && error.is_panic()
     {
         fail(format!(

@@ -267,7 +267,7 @@ fn upgrade_of(request: &mut Request<Body>) -> Result<OnUpgrade, (StatusCode, Str
 
 /// Turns a request's connection into a [`tunnel`] to a stream.
 fn switch(upgrade: OnUpgrade, stream: ByteStream) -> Response<Body> {
-    tokio::spawn(async move {
+    coracle_network::task::spawn(async move {
         if let Ok(upgraded) = upgrade.await
             && let Err(error) = tunnel::carry(TokioIo::new(upgraded), stream).await
         {

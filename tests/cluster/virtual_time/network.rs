@@ -128,7 +128,7 @@ fn wasi3(name: &str) -> Vec<u8> {
         env!("CARGO_MANIFEST_DIR"),
         "/../crates/runtime-wasm/tests/programs/wasi3/Cargo.toml"
     );
-    let target = std::path::Path::new(env!("CARGO_TARGET_TMPDIR")).join("wasi3");
+    let target = std::path::Path::new(env!("CARGO_TARGET_TMPDIR")).join("test-guests");
     let arguments = [
         "build",
         "--quiet",

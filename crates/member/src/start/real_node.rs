@@ -55,7 +55,7 @@ pub(super) async fn join(
     let address = process.node_address(member.id);
     let mut config = NodeConfig::new(process.name_of(member.id));
     config.service_account_tokens = true;
-    #[cfg(target_os = "linux")]
+    #[cfg(all(feature = "daemon", target_os = "linux"))]
     if options.host_network && process.privileged.ready().await.is_ok() {
         // Where the host's network leads there, containers ask the cluster's DNS.
         config.cluster_dns = coracle_network::dns::address(&api.replica.local_view())
@@ -134,7 +134,7 @@ pub(super) async fn join(
         if api.replica.is_current() {
             withdrawal.await;
         } else {
-            drop(tokio::spawn(withdrawal));
+            drop(coracle_network::task::spawn(withdrawal));
         }
     }
     let host = Arc::new(Host {

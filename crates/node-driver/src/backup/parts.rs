@@ -49,7 +49,7 @@ impl std::fmt::Display for Part {
 /// recorded as missing.
 pub fn stream(pieces: BackupPieces, files: Option<(Copies, Volumes, View)>) -> Chunks {
     let (out, chunks) = mpsc::channel(CHUNKS_MAX);
-    let task = tokio::spawn(async move {
+    let task = coracle_network::task::spawn(async move {
         let mut writer = Writer { pieces, out };
         writer.flush().await?;
         if let Some((copies, volumes, view)) = files {

@@ -115,7 +115,7 @@ impl RuntimeHost for Host {
         })
     }
 
-    #[cfg(feature = "wasm")]
+    #[cfg(feature = "registry")]
     fn logins(&self, image: &str) -> coracle_runtime::FindingLogins {
         let image = image.to_owned();
         Box::pin(async move { crate::registries::user_logins(&image).await })

@@ -238,7 +238,7 @@ async fn change_member(
 /// Stops this process once another member leads, so that the client gets its answer first.
 pub(super) fn stop_soon(server: &Arc<HttpServer>) {
     let server = Arc::clone(server);
-    tokio::spawn(async move {
+    coracle_network::task::spawn(async move {
         server.replica.hand_over().await;
         server.supervisor.stop_process();
     });

@@ -33,6 +33,16 @@ use sessions::{LINK_LIFE, Session, TOKEN_PREFIX};
 const SECONDS_DEFAULT: u64 = 8 * 3600;
 const SECONDS_MAX: u64 = 24 * 3600;
 
+/// Fails in a build without the dashboard's files.
+fn check_is_built() -> Result<(), Status> {
+    if cfg!(feature = "daemon") {
+        return Ok(());
+    }
+    Err(Status::bad_request(
+        "the dashboard needs Coracle's feature `daemon`",
+    ))
+}
+
 /// The user of the session that an `Authorization` header names; `None` for any other credential.
 pub(super) fn authenticate(
     server: &HttpServer,

@@ -96,7 +96,7 @@ pub async fn serve(server: Arc<HttpServer>, listener: TcpListener, doors: Doors)
         };
         let doors = doors.clone();
         let server = Arc::clone(&server);
-        tokio::spawn(async move {
+        coracle_network::task::spawn(async move {
             tokio::select! {
                 () = connection(&server, doors, (stream, from), counted.reserved.clone()) => {}
                 () = counted.displaced() => {}

@@ -12,11 +12,13 @@ use crate::http::{Certified, body};
 /// The path of the page.
 pub(super) const ROOT: &str = "/dashboard/";
 
+#[cfg(feature = "daemon")]
 macro_rules! files {
     ($($name:literal),* $(,)?) => { &[$(($name, include_str!(concat!("../../../dashboard/", $name)))),*] };
 }
 
 /// Names and contents.
+#[cfg(feature = "daemon")]
 pub(super) const FILES: &[(&str, &str)] = files![
     "actions.js",
     "api.js",
@@ -39,6 +41,9 @@ pub(super) const FILES: &[(&str, &str)] = files![
     "terminal.js",
     "why.js",
 ];
+
+#[cfg(not(feature = "daemon"))]
+pub(super) const FILES: &[(&str, &str)] = &[];
 
 /// Trusted Types without a policy make the browser refuse every assignment of a string as HTML or
 /// script.
@@ -79,6 +84,7 @@ fn is_visitor(parts: &Parts) -> bool {
 }
 
 fn file(method: &Method, name: &str) -> Result<Response<Body>, Status> {
+    super::check_is_built()?;
     if !matches!(*method, Method::GET | Method::HEAD) {
         return Err(Status::method_not_allowed());
     }

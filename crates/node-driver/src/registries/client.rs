@@ -1,0 +1,122 @@
+//! Pushes images, and finds the current user's logins for registries in Docker's configuration.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use coracle_node::Keyring;
+use coracle_replica::{Error, ErrorKind};
+use coracle_runtime::{Login, canonical_image_name};
+use docker_credential::{CredentialRetrievalError, DockerCredential};
+
+use super::Registries;
+
+/// How long a credential helper may take: it may prompt an absent user.
+const HELPER_WAIT: Duration = Duration::from_secs(10);
+/// The name that docker's files have for its own registry.
+const DOCKER_HUB: &str = "https://index.docker.io/v1/";
+
+/// Pushes a WebAssembly module or component, binary or text, and returns the manifest's digest. The
+/// artifact has the type `application/vnd.wasm.config.v0+json`. Docker's configuration gives the
+/// login.
+///
+/// # Errors
+///
+/// When the name is invalid, the bytes are not WebAssembly, or the registry refuses them.
+pub async fn push_image(
+    name: &str,
+    bytes: &[u8],
+    registries: &Registries,
+) -> Result<String, Error> {
+    let created = std::time::SystemTime::now()
+        .duration_since(std::time::UNIX_EPOCH)
+        .unwrap_or_default();
+    let created = coracle_base::Timestamp::EPOCH + Duration::from_secs(created.as_secs());
+    let logins = user_logins(name).await;
+    let pushed = coracle_images::push(&registries.0, &logins, name, bytes, created).await;
+    pushed.map_err(|error| Error::new(ErrorKind::Invalid, error.to_string()))
+}
+
+/// The current user's logins for an image, from Docker's configuration and credential helpers.
+pub(crate) async fn user_logins(image: &str) -> Vec<Login> {
+    let image = image.to_owned();
+    let asked = tokio::task::spawn_blocking(move || docker_logins(&image));
+    match tokio::time::timeout(HELPER_WAIT, asked).await {
+        Ok(Ok(logins)) => logins,
+        Ok(Err(error)) => {
+            tracing::warn!(%error, "docker's configuration was not read");
+            Vec::new()
+        }
+        Err(_) => {
+            tracing::warn!("a credential helper of docker does not answer");
+            Vec::new()
+        }
+    }
+}
+
+fn docker_logins(image: &str) -> Vec<Login> {
+    // Without the file there is no credential helper either, and most users have no file.
+    let text = match docker_config().map(std::fs::read) {
+        Some(Ok(text)) => text,
+        Some(Err(error)) if error.kind() != std::io::ErrorKind::NotFound => {
+            tracing::warn!(%error, "docker's configuration cannot be read, so its logins are not used");
+            return Vec::new();
+        }
+        _ => return Vec::new(),
+    };
+    let mut keyring = Keyring::default();
+    if let Err(error) = keyring.add_docker_config(&text) {
+        tracing::warn!(error, "docker's configuration is malformed");
+    }
+    let mut logins = keyring.logins(image);
+    let Ok(canonical) = canonical_image_name(image) else {
+        return logins;
+    };
+    let registry = canonical.split('/').next().unwrap_or_default();
+    let server = if registry == "docker.io" {
+        DOCKER_HUB
+    } else {
+        registry
+    };
+    match docker_credential::get_credential(server) {
+        Ok(found) => {
+            let login = match found {
+                DockerCredential::UsernamePassword(username, password) => {
+                    Login { username, password }
+                }
+                DockerCredential::IdentityToken(token) => Login::of_token(token),
+            };
+            if !logins.contains(&login) {
+                logins.push(login);
+            }
+        }
+        Err(
+            CredentialRetrievalError::NoCredentialConfigured
+            | CredentialRetrievalError::ConfigNotFound,
+        ) => {}
+        // A helper's output may hold a secret.
+        Err(CredentialRetrievalError::HelperFailure { helper, .. }) => {
+            tracing::debug!(
+                helper,
+                registry,
+                "the credential helper has nothing for the registry"
+            );
+        }
+        Err(error) => tracing::warn!(%error, registry, "docker's credentials were not read"),
+    }
+    logins
+}
+
+fn docker_config() -> Option<PathBuf> {
+    let folder = std::env::var_os("DOCKER_CONFIG").map(PathBuf::from);
+    let folder = folder.or_else(|| {
+        Some(
+            PathBuf::from(std::env::var_os(if cfg!(windows) {
+                "USERPROFILE"
+            } else {
+                "HOME"
+            })?)
+            .join(".docker"),
+        )
+    })?;
+    Some(folder.join("config.json"))
+}
