@@ -3,8 +3,7 @@
 //! wasmtime compiles its call glue, about 5,000 lines of LLVM IR, once for each type of closure.
 //! All function pointers of one signature have the same type, so they share one copy.
 
-use std::pin::Pin;
-
+use futures_util::future::BoxFuture;
 use wasmtime::component::{Accessor, ComponentNamedList, Lift, LinkerInstance, Lower};
 use wasmtime::{Result, StoreContextMut};
 
@@ -29,7 +28,7 @@ pub(crate) trait Define<P, R> {
     fn define_concurrent(
         &mut self,
         name: &str,
-        function: fn(&Accessor<Guest>, P) -> Pin<Box<Returned<'_, R>>>,
+        function: fn(&Accessor<Guest>, P) -> BoxFuture<'_, Result<R>>,
     ) -> Result<()>;
 }
 
@@ -53,7 +52,7 @@ where
     fn define_concurrent(
         &mut self,
         name: &str,
-        function: fn(&Accessor<Guest>, P) -> Pin<Box<Returned<'_, R>>>,
+        function: fn(&Accessor<Guest>, P) -> BoxFuture<'_, Result<R>>,
     ) -> Result<()> {
         self.func_wrap_concurrent(name, function)
     }

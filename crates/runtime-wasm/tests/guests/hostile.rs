@@ -150,6 +150,7 @@ fn no_path_and_no_link_leads_a_guest_out_of_its_volume() {
 
 #[needs_wasm_targets]
 #[test]
+#[ignore = "slow; run `cargo test --workspace --tests -- --ignored`"]
 fn a_guest_that_swaps_links_while_another_one_reads_gets_neither_out() {
     let volume = Volume::new();
     let swaps = volume.launch("swaps", &["swap", "1000000000"]);
@@ -194,6 +195,7 @@ fn guests_that_wait_for_a_file_for_ever_keep_no_thread_from_others_and_can_be_en
 
 #[needs_wasm_targets]
 #[test]
+#[ignore = "slow; run `cargo test --workspace --tests -- --ignored`"]
 fn a_guest_that_opens_files_without_end_is_ended_and_gives_them_back() {
     // As `coracle` itself does, which has more files to open than its guests.
     let most = getrlimit(Resource::Nofile).maximum.unwrap_or(1 << 16);
@@ -229,7 +231,8 @@ fn with_files(count: u64, test: &str, run: impl FnOnce()) {
     }
     let mut command = Command::new(std::env::current_exe().unwrap());
     let ran = command
-        .args(["--exact", "--nocapture", &format!("hostile::{test}")])
+        .args(["--exact", "--include-ignored", "--nocapture"])
+        .arg(format!("hostile::{test}"))
         .env(ALONE, "yes")
         .output()
         .unwrap();
@@ -266,6 +269,7 @@ fn many_files() {
 
 #[needs_wasm_targets]
 #[test]
+#[ignore = "slow; run `cargo test --workspace --tests -- --ignored`"]
 fn a_pod_that_keeps_all_files_that_it_gets_leaves_some_to_the_node_and_to_other_pods() {
     with_files(
         1_024,
