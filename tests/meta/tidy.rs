@@ -219,6 +219,10 @@ const OWN_WRITES: &[(&str, &str)] = &[
         "crates/runtime-wasm/src/compiler/cache.rs",
         "writes through a checked handle, beside other processes",
     ),
+    (
+        "crates/runtime-wasm/src/wasi/filesystem/forwarded.rs",
+        "forwards a guest's own calls",
+    ),
 ];
 
 #[test]
