@@ -170,6 +170,7 @@ impl ClusterConfig {
     }
 
     /// The address that ports of Services are opened at; `None`: they stay closed.
+    #[cfg(feature = "daemon")]
     pub(crate) fn node_ports(&self) -> Option<IpAddr> {
         self.node_port_address.or_else(|| {
             self.listen
