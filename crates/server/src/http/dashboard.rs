@@ -204,6 +204,7 @@ pub(super) fn link(
     user: &UserInfo,
     request: LinkRequest,
 ) -> Result<Links, Status> {
+    check_is_built()?;
     // A browser may present a client certificate unasked, for any page.
     if parts.extensions.get::<Session>().is_some() || parts.headers.contains_key(ORIGIN) {
         return Err(forbidden(
