@@ -347,7 +347,13 @@ const PRODUCTION_DRIVER: &[&str] = &[
 /// The two drivers, and the machines that each must step. So the simulator tests the decisions that
 /// ship.
 const DRIVERS: [&[&str]; 2] = [PRODUCTION_DRIVER, &["sim"]];
-const SHARED_MACHINES: &[&str] = &["ControlPlane", "InboxOrder", "NodeSet", "RequestHandler"];
+const SHARED_MACHINES: &[&str] = &[
+    "ControlPlane",
+    "InboxOrder",
+    "MemberManager",
+    "NodeSet",
+    "RequestHandler",
+];
 
 /// The items that only the shared machines may use. A driver needs them only for a decision of its
 /// own.

@@ -391,8 +391,11 @@ impl TestCluster {
             identity: String::new(),
         };
         let view = self.view();
-        let transaction = record
-            .update(view)
+        let change = match wants {
+            Wants::Removed => record.remove(view),
+            _ => record.update(view),
+        };
+        let transaction = change
             .or_else(|| record.create(view))
             .expect("the list has room");
         let m = self.world.index_of(via);

@@ -4,11 +4,13 @@
 //! after them. Nothing here decides anything about Kubernetes: inputs go to the machines, and the
 //! world simulates their outputs.
 
+mod controller;
 mod member;
 mod mutant;
 mod node;
 mod request;
 mod restore;
+mod task;
 mod watch;
 
 use std::collections::BTreeMap;
@@ -147,6 +149,8 @@ pub(crate) enum Event {
     },
     /// A member passes the latest changes to its nodes.
     Look { member: usize },
+    /// A task of a member's process continues.
+    Task(task::TaskStep),
 }
 
 impl Event {
@@ -154,6 +158,9 @@ impl Event {
     fn is_work(&self) -> bool {
         if let Self::Deadline { is_work, .. } | Self::Unpause { is_work, .. } = self {
             return *is_work;
+        }
+        if let Self::Task(step) = self {
+            return !step.is_timer;
         }
         let timer = matches!(
             self,
@@ -202,6 +209,7 @@ impl Event {
                 ..
             } => Some(*member),
             Self::Peer { to, .. } | Self::State { to, .. } => Some(*to),
+            Self::Task(step) => Some(step.process.member),
             _ => None,
         }
     }
@@ -303,6 +311,7 @@ impl fmt::Debug for Event {
                 write!(f, "{node} checkpoint of {} bytes", bytes.len())
             }
             Self::Look { member } => write!(f, "nodes of {} look", member + 1),
+            Self::Task(step) => write!(f, "member {} {}", step.process.member + 1, step.label),
         }
     }
 }
@@ -668,6 +677,7 @@ impl World {
                 bytes,
             } => self.keep_checkpoint(&node, agent, power, bytes),
             Event::Look { member } => self.look(member),
+            Event::Task(step) => self.run_task(step),
         }
     }
 
@@ -677,6 +687,7 @@ impl World {
         if self.members.len() > 1 {
             self.agree(m);
         }
+        self.wake_controllers(m);
         let Some(view) = self.members[m].serving_view() else {
             return;
         };

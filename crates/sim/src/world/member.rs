@@ -11,6 +11,7 @@ use coracle_engine::{
 use coracle_raft::{MemberId, PersistId, ReadId};
 use coracle_store::{Store, View};
 
+use super::controller::Controllers;
 use super::mutant::half;
 use super::request::{Flow, Origin, Proposer};
 use super::{Event, Settings, World};
@@ -53,6 +54,7 @@ pub(crate) struct Member {
     /// The fake nodes, while its process runs.
     pub(crate) fake_nodes: Option<NodeSet>,
     pub(super) looking: bool,
+    pub(super) controllers: Controllers,
     /// How far its wall clock is ahead, and its time at the last step.
     pub(super) ahead: Duration,
     last_step: Option<Now>,
@@ -118,6 +120,7 @@ impl Member {
             checked: None,
             fake_nodes: None,
             looking: false,
+            controllers: Controllers::default(),
             ahead: Duration::ZERO,
             last_step: None,
             paused: None,
@@ -127,6 +130,11 @@ impl Member {
             empty: Store::new(settings.store.clone()).view(),
             mutation: settings.mutation,
         }
+    }
+
+    /// Its name in the list of members, which is also the name of its node.
+    pub(crate) fn name(&self) -> String {
+        format!("member-{}", self.id.0)
     }
 
     /// Whether its disk is in the middle of a write.
@@ -264,6 +272,7 @@ impl World {
         member.kept = keeps.then(|| plane.view().snapshot());
         member.wakeup = None;
         member.fake_nodes = None;
+        member.controllers = Controllers::default();
         let serving = std::mem::replace(&mut member.serving, false);
         if serving && alone {
             member.lost = Some(seen);
@@ -415,6 +424,7 @@ impl World {
             panic!("{broken}; the log: {:?}", self.members[m].disk);
         }
         self.feed_nodes(m, &view);
+        self.start_controllers(m);
     }
 
     fn carry_out(&mut self, m: usize, output: Output) {

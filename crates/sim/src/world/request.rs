@@ -13,12 +13,13 @@ use coracle_store::Transaction;
 
 use super::mutant::foretell;
 use super::node::Requester;
+use super::task::{Callback, Process};
 use super::{Event, EventKey, World};
 use crate::Mutation;
 use crate::history::{Outcome, Ticket};
 
 /// The sender of a request.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub(crate) enum Origin {
     /// The test.
     Test(Ticket),
@@ -28,6 +29,8 @@ pub(crate) enum Origin {
     Follower { follower: usize, attempt: u64 },
     /// A node.
     Node(Requester),
+    /// A task of the member itself.
+    Task(Process, Callback<Response>),
 }
 
 /// The request that a proposal belongs to, and its index in that request's batch of proposals.
@@ -68,15 +71,21 @@ impl Flow {
     }
 }
 
-/// A request that a member has taken.
+/// A request that a member has taken, or a wait of one of its tasks.
 #[derive(Debug)]
 pub(super) struct Running {
-    origin: Origin,
+    waiter: Waiter,
     member: usize,
-    handler: RequestHandler,
     waiting: Option<Waiting>,
     /// The event that ends the wait at the latest.
     deadline: Option<EventKey>,
+}
+
+/// Who takes the result of a wait.
+#[derive(Debug)]
+enum Waiter {
+    Request(Origin, Box<RequestHandler>),
+    Task(Callback<Waited>),
 }
 
 /// What a request waits for.
@@ -122,76 +131,70 @@ impl World {
         let server = (&self.options, &Heartbeats::default());
         let (handler, step) =
             RequestHandler::start(&self.members[member], server, self.now, request, term, rng);
+        let id = self.add_flow(member, Waiter::Request(origin, Box::new(handler)));
+        self.take_step(id, member, step);
+    }
+
+    /// Waits for the member on behalf of a task, as a request would.
+    pub(crate) fn wait(
+        &mut self,
+        process: Process,
+        wait: Wait,
+        then: impl FnOnce(&mut Self, Waited) + Send + 'static,
+    ) {
+        let then = Callback::new(move |world: &mut Self, waited| {
+            world.after(process, Duration::ZERO, "has waited", |world| {
+                then(world, waited);
+            });
+        });
+        let id = self.add_flow(process.member, Waiter::Task(then));
+        self.start_wait(id, process.member, wait);
+    }
+
+    fn add_flow(&mut self, member: usize, waiter: Waiter) -> u64 {
         let id = self.next_flow;
         self.next_flow += 1;
         self.flows.insert(
             id,
             Running {
-                origin,
+                waiter,
                 member,
-                handler,
                 waiting: None,
                 deadline: None,
             },
         );
-        self.take_step(id, member, step);
+        id
     }
 
-    /// A request goes on after its wait.
+    /// A request or a task goes on after its wait.
     pub(super) fn resume(&mut self, id: u64, waited: Waited) {
-        let Some(&mut Running {
-            ref mut handler,
-            member,
-            ..
-        }) = self.flows.get_mut(&id)
-        else {
+        let Some(flow) = self.flows.get_mut(&id) else {
             return;
         };
-        let step = handler.resume(&self.members[member], self.now, waited);
-        self.take_step(id, member, step);
+        let member = flow.member;
+        if let Waiter::Request(_, handler) = &mut flow.waiter {
+            let step = handler.resume(&self.members[member], self.now, waited);
+            self.take_step(id, member, step);
+        } else if let Some(Waiter::Task(then)) = self.flows.remove(&id).map(|flow| flow.waiter) {
+            then.run(self, waited);
+        }
     }
 
     fn take_step(&mut self, id: u64, member: usize, step: Step) {
         match step {
-            Step::Done(answer) => match (
-                self.flows.remove(&id).expect("the request runs").origin,
-                answer,
-            ) {
-                (Origin::Follower { follower, attempt }, Answer::Watch(watcher)) => {
-                    self.stream(member, follower, attempt, watcher);
-                }
-                (origin, answer) => self.answer(origin, answer.into_response()),
-            },
-            Step::Wait(Wait::Read)
-                if self.is_wrong(Mutation::StaleRead) && self.members[member].is_serving() =>
-            {
-                self.resume(id, Waited::Read(Ok(())));
-            }
-            Step::Wait(Wait::Read) => {
-                self.begin_wait(id, Waiting::Read, None);
-                let read = self.members[member].read(id);
-                self.step_member(member, Input::Read(read));
-            }
-            Step::Wait(Wait::Submit { transaction, until }) => {
-                self.begin_wait(id, Waiting::Submit, Some(until));
-                self.submit(member, (id, 0), transaction);
-            }
-            Step::Wait(Wait::SubmitAll {
-                transactions,
-                until,
-            }) => {
-                self.begin_wait(
-                    id,
-                    Waiting::SubmitAll(vec![None; transactions.len()]),
-                    Some(until),
-                );
-                for (index, transaction) in transactions.into_iter().enumerate() {
-                    self.submit(member, (id, index), transaction);
+            Step::Done(answer) => {
+                let waiter = self.flows.remove(&id).map(|flow| flow.waiter);
+                let Some(Waiter::Request(origin, _)) = waiter else {
+                    panic!("only a running request takes steps");
+                };
+                match (origin, answer) {
+                    (Origin::Follower { follower, attempt }, Answer::Watch(watcher)) => {
+                        self.stream(member, follower, attempt, watcher);
+                    }
+                    (origin, answer) => self.answer(origin, answer.into_response()),
                 }
             }
-            Step::Wait(Wait::Revision { revision, until }) => {
-                self.begin_wait(id, Waiting::Revision(revision), Some(until));
-            }
+            Step::Wait(wait) => self.start_wait(id, member, wait),
             Step::Call(Callout::Webhooks(calls)) => {
                 let absent = WebhookScript::unreachable();
                 let played = calls
@@ -211,10 +214,47 @@ impl World {
         }
     }
 
+    fn start_wait(&mut self, id: u64, member: usize, wait: Wait) {
+        match wait {
+            Wait::Read
+                if self.is_wrong(Mutation::StaleRead) && self.members[member].is_serving() =>
+            {
+                self.resume(id, Waited::Read(Ok(())));
+            }
+            Wait::Read => {
+                self.begin_wait(id, Waiting::Read, None);
+                let read = self.members[member].read(id);
+                self.step_member(member, Input::Read(read));
+            }
+            Wait::Submit { transaction, until } => {
+                self.begin_wait(id, Waiting::Submit, Some(until));
+                self.submit(member, (id, 0), transaction);
+            }
+            Wait::SubmitAll {
+                transactions,
+                until,
+            } => {
+                self.begin_wait(
+                    id,
+                    Waiting::SubmitAll(vec![None; transactions.len()]),
+                    Some(until),
+                );
+                for (index, transaction) in transactions.into_iter().enumerate() {
+                    self.submit(member, (id, index), transaction);
+                }
+            }
+            Wait::Revision { revision, until } => {
+                self.begin_wait(id, Waiting::Revision(revision), Some(until));
+            }
+        }
+    }
+
     fn submit(&mut self, member: usize, from: Proposer, transaction: Transaction) {
         let proposal = self.members[member].propose(from);
-        if matches!(self.flows[&from.0].origin, Origin::Test(_))
-            && matches!(self.flows[&from.0].waiting, Some(Waiting::Submit))
+        if matches!(
+            self.flows[&from.0].waiter,
+            Waiter::Request(Origin::Test(_), _)
+        ) && matches!(self.flows[&from.0].waiting, Some(Waiting::Submit))
             && self.is_wrong(Mutation::AnswerBeforeCommit)
             && let Some(foretold) = self.members[member]
                 .serving_view()
@@ -332,9 +372,12 @@ impl World {
             if let Some(deadline) = flow.deadline {
                 self.cancel(deadline);
             }
-            match flow.origin {
+            let Waiter::Request(origin, _) = flow.waiter else {
+                continue;
+            };
+            match origin {
                 Origin::Test(ticket) => self.history.end(self.now.mono, ticket, Outcome::Unknown),
-                Origin::Brain(..) => {}
+                Origin::Brain(..) | Origin::Task(..) => {}
                 origin => self.answer(origin, unavailable("the connection was lost").into()),
             }
         }
@@ -368,6 +411,12 @@ impl World {
             Origin::Node(to) => {
                 let delay = self.travel();
                 self.schedule(delay, Event::Answer { to, response });
+            }
+            Origin::Task(process, then) => {
+                let label = format!("is answered {}", response.status);
+                self.after(process, Duration::ZERO, label, |world| {
+                    then.run(world, response);
+                });
             }
         }
     }
