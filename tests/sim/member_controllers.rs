@@ -1,8 +1,12 @@
 //! The controllers that run on every member, under crashes and partitions.
 
-use coracle_sim::{MemberId, TestCluster, Wants};
+use coracle_sim::{Class, MemberId, Side, TestCluster, Wants};
 
-use crate::secs;
+use crate::{mins, secs};
+
+const FIRST: MemberId = MemberId(1);
+const SECOND: MemberId = MemberId(2);
+const THIRD: MemberId = MemberId(3);
 
 #[test]
 fn the_node_of_a_removed_member_is_deleted_although_all_members_crash_after_the_removal() {
@@ -19,4 +23,106 @@ fn the_node_of_a_removed_member_is_deleted_although_all_members_crash_after_the_
     running.iter().for_each(|member| c.restart(*member));
 
     c.run_until_within(secs(60), |c| c.get("node/member-4").is_none());
+}
+
+/// Three members with nodes, and the claim `notes` with some records. Returns the member that has
+/// its volume, and another one.
+fn cluster_with_a_volume() -> (TestCluster, MemberId, MemberId) {
+    let mut c = TestCluster::members(3).member_nodes().build();
+    c.apply(&TestCluster::writer("notes"));
+    c.run_until(|c| c.totals().of(Class::VolumeWrites) >= 5);
+    let source = c.member_with_volume("notes").unwrap();
+    let target = if source == FIRST { SECOND } else { FIRST };
+    (c, source, target)
+}
+
+#[test]
+fn a_move_keeps_the_records_restarts_the_pod_and_removes_the_old_directory() {
+    let (mut c, source, target) = cluster_with_a_volume();
+    let before = c.records(source, "notes").unwrap().to_vec();
+
+    c.move_volume(source, "notes", target);
+    c.run_until_within(mins(1), |c| c.records(source, "notes").is_none());
+    assert_eq!(c.member_with_volume("notes"), Some(target));
+    let moved = c.records(target, "notes").unwrap().to_vec();
+    assert!(moved.starts_with(&before));
+
+    c.run_until_within(mins(1), |c| {
+        c.records(target, "notes").unwrap().len() > moved.len()
+    });
+}
+
+#[test]
+fn a_target_that_crashes_with_the_files_in_place_finishes_the_move_after_its_restart() {
+    let (mut c, source, target) = cluster_with_a_volume();
+    c.move_volume(source, "notes", target);
+    c.run_until(|c| c.records(target, "notes").is_some());
+    c.crash(target);
+    c.advance(secs(5));
+    assert_eq!(c.member_with_volume("notes"), Some(source));
+
+    c.restart(target);
+    c.run_until_within(mins(1), |c| c.member_with_volume("notes") == Some(target));
+}
+
+#[test]
+fn a_move_between_members_that_cannot_reach_each_other_fails_and_the_pod_runs_again() {
+    let (mut c, source, target) = cluster_with_a_volume();
+    let mut others = c.member_ids().into_iter();
+    let bystander = others.find(|id| ![source, target].contains(id)).unwrap();
+    c.transfer_lead(bystander);
+    c.run_until(|c| c.leader_of(Side::All) == Some(bystander));
+    c.cut(source, Side::One(target));
+
+    c.move_volume(bystander, "notes", target);
+    c.run_until_within(mins(1), |c| c.totals().of(Class::FailedMoves) == 1);
+    let records = c.records(source, "notes").unwrap().len();
+    c.run_until_within(mins(1), |c| {
+        c.records(source, "notes").unwrap().len() > records
+    });
+}
+
+/// Three members with nodes, of which the first two have the image `filter`.
+fn cluster_with_an_image() -> TestCluster {
+    let mut c = TestCluster::members(3).member_nodes().build();
+    c.import_image(FIRST, "filter");
+    c.run_until_images_are_copied();
+    assert!(c.stored_image(SECOND, "filter").is_some());
+    assert_eq!(c.stored_image(THIRD, "filter"), None);
+    c
+}
+
+#[test]
+fn another_node_copies_an_image_when_a_holder_is_lost() {
+    let mut c = cluster_with_an_image();
+    c.destroy_data(FIRST);
+    c.run_until_within(mins(2), |c| c.stored_image(THIRD, "filter").is_some());
+    assert_eq!(
+        c.stored_image(THIRD, "filter"),
+        c.stored_image(SECOND, "filter")
+    );
+}
+
+#[test]
+fn a_holder_that_was_down_during_a_removal_removes_its_copy_when_it_returns() {
+    let mut c = cluster_with_an_image();
+    c.crash(SECOND);
+    c.advance(secs(5));
+    c.remove_image(THIRD, "filter");
+    c.run_until_within(mins(1), |c| c.stored_image(FIRST, "filter").is_none());
+
+    c.restart(SECOND);
+    c.run_until_images_are_copied();
+    assert_eq!(c.stored_image(SECOND, "filter"), None);
+}
+
+#[test]
+fn a_restarted_holder_replaces_its_damaged_copy() {
+    let mut c = cluster_with_an_image();
+    c.crash(SECOND);
+    c.damage_image(SECOND, "filter");
+    assert_eq!(c.stored_image(SECOND, "filter"), None);
+
+    c.restart(SECOND);
+    c.run_until_within(mins(1), |c| c.stored_image(SECOND, "filter").is_some());
 }

@@ -8,7 +8,7 @@ use coracle_sim::Mutation;
 use coracle_sim::swarm::Plan;
 
 /// Every fault with the first seed that shows it.
-const CAUGHT: [(Mutation, u64); 14] = [
+const CAUGHT: [(Mutation, u64); 20] = [
     (Mutation::SkippedFsync, 1),
     (Mutation::WordBeforeFsync, 1),
     (Mutation::AnswerBeforeCommit, 1),
@@ -23,6 +23,12 @@ const CAUGHT: [(Mutation, u64); 14] = [
     (Mutation::HalfSnapshot, 1),
     (Mutation::OldLeaderActs, 1),
     (Mutation::ReadyAtOnce, 3),
+    (Mutation::SourceRemovedEarly, 1),
+    (Mutation::PartialCopyAccepted, 1),
+    (Mutation::MovedVolumeNotSynced, 1),
+    (Mutation::ExitReportedEarly, 1),
+    (Mutation::ImageNotSynced, 1),
+    (Mutation::FetchedImageDropped, 1),
 ];
 
 /// How many seeds from the recorded one on are tried: a change of the draws moves it.

@@ -28,7 +28,8 @@ use serde_json::{Value, json};
 
 pub use self::aggregator::{Availability, SweepCall, Sweeper};
 pub use self::image_copies::{
-    ImageCall, ImageCopies, ImageStep, LocalImage, Occasion, compare_image, write_image,
+    EntryWrite, ImageCall, ImageCopies, ImageError, ImageSource, ImageStep, ImageTask, LocalImage,
+    NodeImage, Occasion, Resume, compare_image, listed_image, write_image,
 };
 pub use self::manager::{Input, Job, MemberManager, Output};
 pub use self::misplaced_pods::MisplacedPods;

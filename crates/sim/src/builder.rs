@@ -20,6 +20,7 @@ pub struct Builder {
     settings: Settings,
     nodes: usize,
     fake_nodes: usize,
+    has_member_nodes: bool,
     scripts: Vec<(String, Script)>,
     replay: Option<String>,
 }
@@ -43,6 +44,7 @@ impl Builder {
             settings,
             nodes: 0,
             fake_nodes: 0,
+            has_member_nodes: false,
             scripts: Vec::new(),
             replay: None,
         }
@@ -58,6 +60,13 @@ impl Builder {
     /// follow no scripts and have no faults of their own.
     pub fn fake_nodes(mut self, nodes: usize) -> Self {
         self.fake_nodes = nodes;
+        self
+    }
+
+    /// Gives each member a node in its own process, `member-1` and on, with volumes and an image
+    /// store. A taint keeps all pods away but those of [`TestCluster::writer`].
+    pub fn member_nodes(mut self) -> Self {
+        self.has_member_nodes = true;
         self
     }
 
@@ -161,6 +170,9 @@ impl Builder {
                 .annotations
                 .insert("kwok.x-k8s.io/node".into(), "fake".into());
             cluster.register(&config);
+        }
+        if self.has_member_nodes {
+            cluster.add_member_nodes();
         }
         cluster.run_until_idle();
         cluster.world.history = History::default();

@@ -2,12 +2,17 @@
 
 mod acknowledged_writes;
 mod agreement;
+pub(crate) mod image_holders;
+pub(crate) mod image_replicas;
+pub(crate) mod image_versions;
 mod one_instance;
 mod owners_exist;
 mod replica_bounds;
 mod revisions_rise;
 mod rollout_bounds;
 mod serving;
+pub(crate) mod volume_copies;
+pub(crate) mod volume_writers;
 pub(crate) mod watches;
 pub(crate) mod workloads;
 

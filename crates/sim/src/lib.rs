@@ -9,6 +9,7 @@
 
 mod builder;
 mod cluster;
+mod data_directory;
 mod disk;
 mod history;
 mod invariants;
@@ -18,6 +19,7 @@ mod members;
 mod mutation;
 mod network;
 mod render;
+mod storage;
 pub mod swarm;
 mod timeline;
 mod totals;

@@ -38,11 +38,23 @@ pub enum Mutation {
     OldLeaderActs,
     /// A node takes every container for ready as soon as it has started.
     ReadyAtOnce,
+    /// A node removes a volume's directory as soon as it has sent the files.
+    SourceRemovedEarly,
+    /// A node takes the files of a broken transfer for the whole volume.
+    PartialCopyAccepted,
+    /// A node does not sync the files of a volume that it has received.
+    MovedVolumeNotSynced,
+    /// A runtime reports the exit of a container that goes on writing to its volume.
+    ExitReportedEarly,
+    /// A node does not sync the images that it stores.
+    ImageNotSynced,
+    /// A node verifies a fetched image, and never stores it.
+    FetchedImageDropped,
 }
 
 impl Mutation {
     /// Every one.
-    pub const ALL: [Self; 14] = [
+    pub const ALL: [Self; 20] = [
         Self::SkippedFsync,
         Self::WordBeforeFsync,
         Self::AnswerBeforeCommit,
@@ -57,7 +69,26 @@ impl Mutation {
         Self::HalfSnapshot,
         Self::OldLeaderActs,
         Self::ReadyAtOnce,
+        Self::SourceRemovedEarly,
+        Self::PartialCopyAccepted,
+        Self::MovedVolumeNotSynced,
+        Self::ExitReportedEarly,
+        Self::ImageNotSynced,
+        Self::FetchedImageDropped,
     ];
+
+    /// Whether only a run with volumes and images can show it.
+    pub(crate) fn concerns_storage(self) -> bool {
+        matches!(
+            self,
+            Self::SourceRemovedEarly
+                | Self::PartialCopyAccepted
+                | Self::MovedVolumeNotSynced
+                | Self::ExitReportedEarly
+                | Self::ImageNotSynced
+                | Self::FetchedImageDropped
+        )
+    }
 
     /// The one of a name, which is that of its variant.
     pub fn named(name: &str) -> Option<Self> {

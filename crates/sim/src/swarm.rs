@@ -10,6 +10,7 @@ mod heal;
 mod load;
 mod plan;
 mod roll;
+mod storage;
 mod workloads;
 
 use std::fmt;
@@ -89,10 +90,12 @@ impl Plan {
     /// When an invariant fails.
     pub fn run(&self) -> Report {
         let mut run = Run::begin(self);
+        run.begin_storage();
         run.begin_workloads();
         run.under_faults();
         run.heal_a_quorum();
         run.heal_everybody();
+        run.end_storage();
         run.end_workloads();
         run.roll_out();
         run.check_attacks();
@@ -107,6 +110,8 @@ struct Run<'a> {
     plan: &'a Plan,
     c: TestCluster,
     rng: Rng,
+    /// The generator for the commands about volumes and images.
+    storage_rng: Rng,
     faults: u64,
     operations: u64,
     /// The last value that was written: none is written twice.
@@ -130,7 +135,11 @@ impl<'a> Run<'a> {
             stop_after: plan.stop_after,
             ..Script::exits(plan.flap_after, 1)
         };
-        let mut c = TestCluster::members(plan.members)
+        let mut builder = TestCluster::members(plan.members);
+        if plan.storage.is_some() {
+            builder = builder.member_nodes();
+        }
+        let mut c = builder
             .nodes(plan.nodes)
             .seed(plan.seed)
             .snapshot_after(plan.snapshot_after)
@@ -166,6 +175,7 @@ impl<'a> Run<'a> {
             plan,
             c,
             rng,
+            storage_rng: Rng::seeded(plan.seed ^ storage::RUN_DRAWS),
             faults: 0,
             operations: 0,
             value: 0,
@@ -186,12 +196,13 @@ impl<'a> Run<'a> {
         } else {
             begun
         };
+        let mut command = self.plan.storage.map_or(Duration::MAX, |_| begun);
         let [mut operation, mut fault, mut work] = [begun; 3];
         while self.c.elapsed() < begun + PHASE
             || self.operations < OPERATIONS
             || self.faults < self.plan.faults_least
         {
-            let next = operation.min(fault).min(work).min(change);
+            let next = operation.min(fault).min(work).min(change).min(command);
             self.c.run_for(next.saturating_sub(self.c.elapsed()));
             if next == operation {
                 self.operate();
@@ -199,6 +210,9 @@ impl<'a> Run<'a> {
             } else if next == fault {
                 self.strike();
                 fault = next + self.about(self.plan.fault_every);
+            } else if let Some(storage) = self.plan.storage.filter(|_| next == command) {
+                self.use_storage();
+                command = next + self.about(storage.command_every);
             } else if next == change {
                 self.change_workload();
                 change = next + self.about(self.plan.change_every);

@@ -72,10 +72,34 @@ pub enum Class {
     FinalizedObjects,
     /// Requests that a webhook refused.
     WebhookRefusals,
+    /// Directories that nodes created for new volumes.
+    VolumesCreated,
+    /// Records that containers wrote to volumes.
+    VolumeWrites,
+    /// Records that a crash lost because they were not synced.
+    UnsyncedRecords,
+    /// Volumes that changed their node.
+    VolumeMoves,
+    /// Moves that failed or were cancelled.
+    FailedMoves,
+    /// Directories of moved or deleted volumes that nodes removed.
+    DirectoriesRemoved,
+    /// Imports of images that reached the list.
+    Imports,
+    /// Images that a node fetched from another.
+    ImageCopies,
+    /// Listed images that users removed.
+    ImageRemovals,
+    /// Transfers of volumes or images that broke after they had begun.
+    BrokenTransfers,
+    /// Operations on volumes or images that a disk failed.
+    DiskErrors,
+    /// Members that lost their volumes and images for good.
+    LostDisks,
 }
 
 /// Every class, with its label.
-const NAMES: [(Class, &str); 33] = [
+const NAMES: [(Class, &str); 45] = [
     (Class::Acknowledged, "acknowledged"),
     (Class::Unknown, "unknown"),
     (Class::Elections, "elections"),
@@ -109,6 +133,18 @@ const NAMES: [(Class, &str); 33] = [
     (Class::FullQuotas, "quotas filled"),
     (Class::FinalizedObjects, "custom objects finalized"),
     (Class::WebhookRefusals, "refusals of webhooks"),
+    (Class::VolumesCreated, "volumes created"),
+    (Class::VolumeWrites, "writes to volumes"),
+    (Class::UnsyncedRecords, "unsynced records lost"),
+    (Class::VolumeMoves, "volumes moved"),
+    (Class::FailedMoves, "moves failed"),
+    (Class::DirectoriesRemoved, "volume directories removed"),
+    (Class::Imports, "images imported"),
+    (Class::ImageCopies, "images copied"),
+    (Class::ImageRemovals, "images removed"),
+    (Class::BrokenTransfers, "transfers broken"),
+    (Class::DiskErrors, "disk errors"),
+    (Class::LostDisks, "disks lost"),
 ];
 
 /// The counts of occurrences, by class.

@@ -10,6 +10,7 @@ mod mutant;
 mod node;
 mod request;
 mod restore;
+mod storage;
 mod task;
 mod watch;
 
@@ -36,7 +37,7 @@ use crate::trace::Trace;
 use crate::{Mutation, Totals};
 
 pub(crate) use member::Member;
-pub(crate) use node::SimulatedNode;
+pub(crate) use node::{MEMBER_NODE, SimulatedNode};
 pub(crate) use request::{Flow, Origin};
 pub use restore::Backup;
 
@@ -346,6 +347,7 @@ pub(crate) struct World {
     /// The member that the last event was for.
     stepped: Option<usize>,
     pub(crate) nodes: BTreeMap<String, SimulatedNode>,
+    pub(crate) storage: storage::Storage,
     pub(crate) scripts: BTreeMap<String, Script>,
     /// How webhooks answer, by name.
     pub(crate) webhooks: BTreeMap<String, crate::WebhookScript>,
@@ -404,6 +406,7 @@ impl World {
             settings,
             stepped: None,
             nodes: BTreeMap::new(),
+            storage: storage::Storage::new(seed),
             scripts: BTreeMap::new(),
             webhooks: BTreeMap::new(),
             history: History::default(),
@@ -598,6 +601,7 @@ impl World {
     fn happen(&mut self, event: Event) {
         match event
             .member()
+            .or_else(|| self.member_of_node_event(&event))
             .filter(|m| self.members[*m].is_behind(self.now.mono))
         {
             Some(member) => self.queue(member, event),
@@ -736,6 +740,7 @@ impl World {
                 .for_each(|follower| follower.topic.missed(view.revision()));
         }
         self.seen = view;
+        self.storage_changed(&changes);
         let checked = self
             .invariants
             .changed(self.now, before, &self.seen, &changes);

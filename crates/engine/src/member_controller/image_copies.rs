@@ -1,9 +1,10 @@
 //! Keeps a node's imported images in line with the cluster's list, and gives each image a second
 //! copy.
 //!
-//! [`compare_image`] decides what a difference between the node's store and the list means. The
-//! driver also asks it for each import, and before each pull. [`ImageCopies`] decides when a node
-//! fetches an image that none of its pods needs.
+//! [`ImageCopies`] decides when a node fetches an image that none of its pods needs. The tasks of
+//! [`NodeImage`] do the work; the driver also runs one for each import, and before each pull.
+
+mod task;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,6 +18,8 @@ use coracle_store::{Precondition, Transaction, View, Write};
 use serde_json::json;
 
 use super::{Context, MemberController, Requeue, Step, member_names, trusted_nodes, workers};
+
+pub use self::task::{EntryWrite, ImageError, ImageSource, ImageTask, NodeImage, Resume};
 
 /// The most images in the list, removed ones among them.
 const IMAGES_MAX: usize = 4_096;
@@ -58,6 +61,11 @@ pub enum ImageStep {
     Write(Option<Box<ClusterImage>>),
     /// Removes the node's copy. Then the node compares again.
     Remove,
+}
+
+/// The entry of a canonical name, unless the image is removed.
+pub fn listed_image(view: &View, name: &str) -> Option<ClusterImage> {
+    ClusterImage::of(view.object(&ClusterImage::key(name))?).filter(|image| !image.is_removed)
 }
 
 /// Compares the image of a canonical name on a node with the list.
@@ -199,7 +207,7 @@ pub fn write_image(
     })
 }
 
-/// The driver's work for one image: it carries out [`compare_image`] until nothing is left. It
+/// The driver's work for one image: it runs [`NodeImage::maintain`], and
 /// answers with the reason of a failure.
 #[derive(Debug, PartialEq, Eq)]
 pub struct ImageCall {

@@ -11,6 +11,7 @@ use coracle_api::resources::PERSISTENT_VOLUMES;
 use coracle_api::storage::{FOLDER, FOLDER_FAILED, VOLUME_PROTECTION, attribute};
 use coracle_api::{Method, Object, ObjectKey, Request, UserInfo};
 use coracle_controllers::Watch;
+use coracle_store::View;
 use serde_json::{Value, json};
 
 use super::{Context, MemberController, Requeue, Step};
@@ -57,6 +58,30 @@ pub struct VolumeFolders {
     pub parent: &'static str,
 }
 
+impl VolumeFolders {
+    /// The call that finds the directory of a volume, for a member that asks for its files. `None`
+    /// if the volume is not on this node. The view must be current, because a former node may still
+    /// have outdated files.
+    pub fn find(&self, view: &View, name: &str) -> Option<FolderCall> {
+        let volume = self.own_volume(view, &ObjectKey::new(PERSISTENT_VOLUMES, "", name))?;
+        let tail = Path::new(self.parent).join(name);
+        let recorded = recorded_path(&volume.value(None), &tail);
+        Some(FolderCall::Find { tail, recorded })
+    }
+
+    fn own_volume<'a>(&self, view: &'a View, key: &ObjectKey) -> Option<&'a Arc<Object>> {
+        view.object(key)
+            .filter(|volume| volume.attribute(attribute::NODE) == self.node)
+    }
+}
+
+/// The path in a volume's annotation, if it ends in `tail`. A client may edit the annotation, and
+/// the node may remove or send the directory that it names.
+fn recorded_path(volume: &Value, tail: &Path) -> Option<PathBuf> {
+    let recorded = volume["metadata"]["annotations"][FOLDER].as_str()?;
+    Some(PathBuf::from(recorded)).filter(|path| path.ends_with(tail))
+}
+
 impl MemberController for VolumeFolders {
     const NAME: &'static str = "volume-folders";
     type Call = FolderCall;
@@ -67,11 +92,7 @@ impl MemberController for VolumeFolders {
     }
 
     fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Step<Self> {
-        let own = context
-            .view
-            .object(key)
-            .filter(|volume| volume.attribute(attribute::NODE) == self.node);
-        let Some(object) = own else {
+        let Some(object) = self.own_volume(context.view, key) else {
             return Step::end(Requeue::OnChange);
         };
         let volume = Volume {
@@ -84,11 +105,7 @@ impl MemberController for VolumeFolders {
             return volume.patch_metadata("finalizers", json!([FOLDER]));
         }
         let tail = Path::new(self.parent).join(&*key.name);
-        // A client may edit the annotation, and the folder that it names may get removed.
-        let recorded = volume.value["metadata"]["annotations"][FOLDER]
-            .as_str()
-            .map(PathBuf::from);
-        let recorded = recorded.filter(|path| path.ends_with(&tail));
+        let recorded = recorded_path(&volume.value, &tail);
         volume.call(
             FolderCall::Find {
                 tail,

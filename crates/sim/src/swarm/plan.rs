@@ -6,6 +6,7 @@ use std::time::Duration;
 use coracle_base::Rng;
 
 use super::Fault;
+use super::storage::StoragePlan;
 use super::workloads::{WORKLOADS, Workload};
 use crate::{Mutation, Weather};
 
@@ -80,6 +81,8 @@ pub struct Plan {
     /// 0 there is no webhook.
     pub(super) refusals: u64,
     pub(super) webhook_takes: Duration,
+    /// Without it the members have no nodes of their own.
+    pub(super) storage: Option<StoragePlan>,
 }
 
 impl Plan {
@@ -97,6 +100,7 @@ impl Plan {
             has_quota: rng.below(2) == 0,
             refusals: [0, 0, 50, 300][rng.below(4) as usize],
             webhook_takes: micros(rng, 0, 200_000),
+            storage: StoragePlan::drawn(seed),
             ..plan
         }
     }
@@ -157,6 +161,7 @@ impl Plan {
             has_quota: false,
             refusals: 0,
             webhook_takes: Duration::ZERO,
+            storage: None,
         }
     }
 
@@ -189,6 +194,10 @@ impl Plan {
         }
         if matches!(mutation, Mutation::OldLeaderActs | Mutation::ReadyAtOnce) {
             plan.nodes = plan.nodes.max(2);
+        }
+        if mutation.concerns_storage() {
+            plan.nodes = 0;
+            plan.storage = Some(StoragePlan::of(seed));
         }
         plan
     }
@@ -232,7 +241,7 @@ fn weight(rng: &mut Rng) -> u64 {
 }
 
 /// A time between these, in microseconds.
-fn micros(rng: &mut Rng, least: u64, most: u64) -> Duration {
+pub(super) fn micros(rng: &mut Rng, least: u64, most: u64) -> Duration {
     Duration::from_micros(least + rng.below(most - least))
 }
 
@@ -312,6 +321,9 @@ impl fmt::Display for Plan {
                 f,
                 "  a quota: {has_quota}; a webhook refuses {refusals} of 1000 after {webhook_takes:?}"
             )?;
+        }
+        if let Some(storage) = &self.storage {
+            writeln!(f, "  {storage}")?;
         }
         let faults = self.faults.iter().filter(|(_, weight)| *weight > 0);
         let faults: Vec<String> = faults

@@ -57,6 +57,7 @@ impl World {
         let process = self.process(m);
         let member = &self.members[m];
         self.start_controller(process, RemovedNodes::new(member.id, member.name()));
+        self.start_node_controllers(m);
     }
 
     pub(super) fn start_controller<C: Simulated>(&mut self, process: Process, controller: C) {

@@ -254,6 +254,7 @@ impl World {
         let options = self.plane_options(id, voters, seed);
         let now = self.time_of(m);
         self.members[m].plane = Some(ControlPlane::new(now, options, restored));
+        self.start_member_node(m);
         self.step_member(m, Input::Tick);
     }
 
@@ -297,6 +298,7 @@ impl World {
         for event in backlog {
             self.schedule(Duration::ZERO, event);
         }
+        self.stop_member_node(m);
         self.requests_lost(m);
         self.streams_lost(m);
         if !alone {
@@ -524,7 +526,7 @@ impl World {
     }
 
     /// Whether a member has a connection to another. A connection needs both directions.
-    fn is_linked(&self, from: MemberId, to: MemberId) -> bool {
+    pub(super) fn is_linked(&self, from: MemberId, to: MemberId) -> bool {
         let runs = self
             .members
             .iter()

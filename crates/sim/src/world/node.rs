@@ -1,7 +1,9 @@
 //! The nodes: an agent, a runtime, and the state that survives each kind of failure.
 //!
 //! Each node is a process with a [`NodeSet`] of its own. Each member has one more, for the fake
-//! nodes that it runs while it leads.
+//! nodes that it runs while it leads, and for its own node.
+
+mod member_node;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,6 +22,8 @@ use coracle_store::View;
 use super::request::{Flow, Origin};
 use super::{Event, World};
 use crate::disk::{LATENCY, latency};
+
+pub(crate) use member_node::MEMBER_NODE;
 
 /// How long a node waits before it looks for a member again.
 const RECONNECT_WAIT: Duration = Duration::from_secs(1);
@@ -48,6 +52,8 @@ pub(crate) struct SimulatedNode {
     config: NodeConfig,
     /// `None`: its process does not run.
     agent: Option<NodeSet>,
+    /// Whether it is the node of `member`, whose [`NodeSet`] has its agent.
+    is_in_member: bool,
     /// Counts the starts of the agent and of its runtime. Events of an earlier start are dropped.
     starts: u64,
     power: u64,
@@ -75,6 +81,11 @@ impl SimulatedNode {
         self.agent.is_some()
     }
 
+    fn saved_checkpoint(&self) -> Option<Checkpoint> {
+        let bytes = self.checkpoint.as_ref()?;
+        Some(serde_json::from_slice(bytes).expect("a checkpoint is read as it was written"))
+    }
+
     /// How many containers run on it.
     pub(crate) fn running(&self) -> usize {
         self.runtime.running()
@@ -96,14 +107,21 @@ impl World {
         {
             config.pod_range = (network, prefix);
         }
+        let name = config.name.clone();
+        let simulated = self.new_node(config, self.nodes.len() % self.members.len());
+        self.nodes.insert(name.clone(), simulated);
+        self.start_agent(&name);
+    }
+
+    fn new_node(&self, config: NodeConfig, member: usize) -> SimulatedNode {
         let mut runtime = FakeRuntime::new();
         for (image, script) in &self.scripts {
             runtime.script(image, script.clone());
         }
-        let member = self.nodes.len() % self.members.len();
-        let simulated = SimulatedNode {
+        SimulatedNode {
             config,
             agent: None,
+            is_in_member: false,
             starts: 0,
             power: 0,
             runtime,
@@ -112,10 +130,7 @@ impl World {
             member,
             told: Revision(0),
             checkpoint: None,
-        };
-        let name = simulated.config.name.clone();
-        self.nodes.insert(name.clone(), simulated);
-        self.start_agent(&name);
+        }
     }
 
     /// Says how containers of an image behave from now on, on every node.
@@ -137,9 +152,7 @@ impl World {
         let mut rng = self.rng.fork();
         let simulated = self.node_mut(node);
         assert!(simulated.agent.is_none(), "{node} runs");
-        let checkpoint: Option<Checkpoint> = simulated.checkpoint.as_ref().map(|bytes| {
-            serde_json::from_slice(bytes).expect("a checkpoint is read as it was written")
-        });
+        let checkpoint = simulated.saved_checkpoint();
         simulated.starts += 1;
         simulated.listed_by = None;
         simulated.agent = Some(NodeSet::new(BTreeMap::new(), rng.fork()));
@@ -163,6 +176,10 @@ impl World {
     /// The whole node goes: agent, runtime, containers, and unsynced writes.
     pub(crate) fn kill_node(&mut self, node: &str) {
         self.stop_agent(node);
+        self.lose_containers(node);
+    }
+
+    fn lose_containers(&mut self, node: &str) {
         let simulated = self.node_mut(node);
         simulated.power += 1;
         simulated.runtime.lose_containers();
@@ -343,6 +360,7 @@ impl World {
         if let Err(broken) = self.invariants.runtime(self.now, node, &event, &self.seen) {
             panic!("{broken}");
         }
+        self.follow_containers(node, &event);
         let too_early = self.listens_too_early(&event);
         self.step_node(node, Input::Runtime(event));
         if let Some(event) = too_early {
@@ -360,10 +378,11 @@ impl World {
     }
 
     fn step_node(&mut self, node: &str, input: Input) {
-        self.step_set(
-            &Host::Node(node.to_owned()),
-            NodeSetInput::Agent(node.into(), input),
-        );
+        let host = match self.member_with(node) {
+            Some(member) => Host::Member(member),
+            None => Host::Node(node.to_owned()),
+        };
+        self.step_set(&host, NodeSetInput::Agent(node.into(), input));
     }
 
     fn step_set(&mut self, host: &Host, input: NodeSetInput) {
@@ -436,9 +455,14 @@ impl World {
 
     fn command(&mut self, node: &str, command: &RuntimeCommand) {
         let now = self.now;
+        let failed_mount = self.mount(node, command);
         let simulated = self.node_mut(node);
         let power = simulated.power;
-        for (after, event) in simulated.runtime.command(command, now) {
+        let events = match failed_mount {
+            Some(failure) => vec![(Duration::ZERO, failure)],
+            None => simulated.runtime.command(command, now),
+        };
+        for (after, event) in events {
             let later = after > Duration::ZERO;
             self.schedule(
                 after,
@@ -455,8 +479,11 @@ impl World {
     fn send(&mut self, requester: Requester, request: Request) {
         let delay = self.travel();
         let (_, member, connected) = self.connection(&requester.host);
+        let refusal = self.refusal_of_registration(&requester.node, &request);
         let origin = Origin::Node(requester);
-        if connected {
+        if let Some(status) = refusal {
+            self.answer(origin, status.into());
+        } else if connected {
             let flow = Flow::new(origin, None, request).via(member);
             self.schedule(delay, Event::Arrive(Box::new(flow)));
         } else {

@@ -11,6 +11,7 @@ use serde_json::Value;
 
 use super::{budgets, condition, is_finished, is_terminating, number};
 use crate::invariants::replica_bounds::is_active;
+use crate::world::MEMBER_NODE;
 
 /// An object under the check.
 struct Subject<'a> {
@@ -29,7 +30,9 @@ const RULES: [(GroupResource, Rule); 8] = [
         set.has_pods(number(&set.value["spec"]["replicas"]), "readyReplicas")
     }),
     (DAEMON_SETS, |set| {
-        set.has_pods(set.view.count(&NODES, None), "numberReady")
+        let nodes = set.view.list(&NODES, None);
+        let untainted = nodes.filter(|node| !node.metadata().labels.contains_key(MEMBER_NODE));
+        set.has_pods(untainted.count(), "numberReady")
     }),
     (JOBS, job),
     (CRON_JOBS, cron_job),

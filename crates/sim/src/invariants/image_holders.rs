@@ -1,0 +1,50 @@
+//! No image is lost while a holder lives: a node that has stored the listed version of an image
+//! keeps it. Only a user's command on that node, or the loss of its disk, may take it away.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use coracle_api::cluster::images::ImageVersion;
+use coracle_engine::member_controller::listed_image;
+use coracle_store::View;
+
+use super::{Broken, Checked};
+use crate::data_directory::DataDirectories;
+
+/// By the image's name and then the node's: the checksums of the versions that the node has stored.
+#[derive(Debug, Default)]
+pub(crate) struct ImageHolders(BTreeMap<String, BTreeMap<String, BTreeSet<String>>>);
+
+impl ImageHolders {
+    pub(crate) fn stored(&mut self, node: &str, version: &ImageVersion) {
+        let nodes = self.0.entry(version.name.clone()).or_default();
+        let checksums = nodes.entry(node.to_owned()).or_default();
+        checksums.insert(version.checksum.clone());
+    }
+
+    /// A user has replaced or removed the image on this node.
+    pub(crate) fn released(&mut self, node: &str, name: &str) {
+        if let Some(nodes) = self.0.get_mut(name) {
+            nodes.remove(node);
+        }
+    }
+
+    pub(crate) fn check(&self, view: &View, directories: &DataDirectories) -> Checked {
+        for (name, nodes) in &self.0 {
+            let Some(entry) = listed_image(view, name) else {
+                continue;
+            };
+            let listed = &entry.version.checksum;
+            for (node, _) in nodes.iter().filter(|(_, had)| had.contains(listed)) {
+                let data = &directories[node];
+                let stored = data.images.get(name).map(|image| &image.version.checksum);
+                if stored != Some(listed) && !data.is_lost {
+                    return Err(Broken {
+                        property: "no image lost while a holder lives",
+                        why: format!("{node} had {name} at {listed}, and now has {stored:?}"),
+                    });
+                }
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,89 @@
+//! The node inside a member's process, as production has it. It shares the member's crashes and
+//! pauses, mounts real volumes, and sends its requests to the member's own API server.
+
+use coracle_api::{Request, Status};
+use coracle_engine::NodeSetInput;
+use coracle_engine::membership::removed_node;
+use coracle_node::{NodeAgent, NodeConfig, RuntimeFeature};
+use serde_json::json;
+
+use super::{Host, SimulatedNode};
+use crate::data_directory::{DataDirectory, VOLUMES};
+use crate::world::{Event, World};
+
+/// The label and the taint of the members' nodes. Only pods that tolerate it run there, because a
+/// removed member takes its volumes with it, which other workloads do not expect.
+pub(crate) const MEMBER_NODE: &str = "example.com/member";
+
+impl World {
+    /// Starts the node of a member from its checkpoint, if the members have nodes. Its agent
+    /// registers the Node.
+    pub(in crate::world) fn start_member_node(&mut self, m: usize) {
+        if !self.storage.is_enabled {
+            return;
+        }
+        let name = self.members[m].name();
+        if !self.nodes.contains_key(&name) {
+            let node = SimulatedNode {
+                is_in_member: true,
+                ..self.new_node(config(&name), m)
+            };
+            self.nodes.insert(name.clone(), node);
+            self.storage.directories.entry(name.clone()).or_default();
+        }
+        let rng = self.storage.rng.fork();
+        let boot = self.members[m].boot;
+        let node = self.node_mut(&name);
+        node.starts = boot;
+        let agent = NodeAgent::new(node.config.clone(), node.saved_checkpoint(), rng);
+        self.step_set(&Host::Member(m), NodeSetInput::Join(Box::new(agent)));
+    }
+
+    /// Tells the node of a member that has caught up about its pods.
+    pub(in crate::world) fn list_for_member_node(&mut self, m: usize) {
+        let member = &self.members[m];
+        if let Some(view) = member.serving_view().filter(|_| self.storage.is_enabled) {
+            let input = NodeSetInput::List(member.name().into(), view.clone());
+            self.step_set(&Host::Member(m), input);
+        }
+    }
+
+    /// A member's WebAssembly containers and its transfers end with its process.
+    pub(in crate::world) fn stop_member_node(&mut self, m: usize) {
+        if self.storage.is_enabled {
+            self.lose_containers(&self.members[m].name());
+            self.storage_stopped(m);
+        }
+    }
+
+    /// The member whose process has this node.
+    pub(in crate::world) fn member_with(&self, node: &str) -> Option<usize> {
+        let node = self.nodes.get(node)?;
+        node.is_in_member.then_some(node.member)
+    }
+
+    /// The member in whose process an event of a node happens.
+    pub(in crate::world) fn member_of_node_event(&self, event: &Event) -> Option<usize> {
+        match event {
+            Event::Runtime { node, .. } | Event::Checkpoint { node, .. } => self.member_with(node),
+            _ => None,
+        }
+    }
+
+    /// The refusal of a request with which a removed member would register its Node again.
+    pub(super) fn refusal_of_registration(&self, node: &str, request: &Request) -> Option<Status> {
+        let member = &self.members[self.member_with(node)?];
+        removed_node::refusal_of_registration(member.serving_view()?, member.id, request)
+    }
+}
+
+fn config(name: &str) -> NodeConfig {
+    let mut config = NodeConfig::new(name);
+    config.labels.insert(MEMBER_NODE.into(), String::new());
+    config.taints = vec![json!({"key": MEMBER_NODE, "effect": "NoSchedule"})];
+    config.volumes_dir = Some(DataDirectory::root(name).join(VOLUMES));
+    for runtime in config.runtimes.values_mut() {
+        runtime.features.insert(RuntimeFeature::HostPaths);
+    }
+    config
+}
