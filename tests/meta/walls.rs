@@ -101,7 +101,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ),
     (
         "coracle-key-value",
-        &["api", "apiserver", "runtime", "store"],
+        &["api", "apiserver", "engine", "runtime", "store"],
     ),
     ("coracle-kinds", &["api", "base", "cel", "store"]),
     (
@@ -353,6 +353,7 @@ const SHARED_MACHINES: &[&str] = &[
     "MemberManager",
     "NodeSet",
     "RequestHandler",
+    "UpdateHandler",
 ];
 
 /// The items that only the shared machines may use. A driver needs them only for a decision of its
@@ -371,6 +372,8 @@ const ONLY_FOR_MACHINES: &[(&str, &[&str])] = &[
             "ProposalOutcome::Unknown",
         ],
     ),
+    // A driver implements no update, because the simulator could not run it.
+    ("UpdateHandler", &["ReadBarrier", "Decision::"]),
     (
         "NodeSet",
         &[
@@ -397,6 +400,25 @@ const ONLY_FOR_MACHINES: &[(&str, &[&str])] = &[
             "VOLUME_PROTECTION",
             "FOLDER_FAILED",
         ],
+    ),
+];
+
+/// The functions of the production driver that propose a transaction themselves. None of them reads
+/// the state again after a conflict: that is the job of an `Update`.
+const PROPOSERS: &[(&str, &str)] = &[
+    ("call", "answers a worker, which repeats its own call"),
+    (
+        "delete_nodes",
+        "answers a member controller, whose queue retries",
+    ),
+    (
+        "list_members",
+        "runs once at a start; a conflict means that the record exists",
+    ),
+    ("publish", "writes an admin token without a precondition"),
+    (
+        "tell",
+        "writes a member's addresses, which it checks at intervals anyway",
     ),
 ];
 
@@ -462,7 +484,31 @@ fn both_drivers_step_the_shared_machines_and_decide_nothing_in_their_place() {
     }
 }
 
-/// After a rename the test above would look for words that no driver can use.
+#[test]
+fn the_production_driver_has_no_loop_that_reads_proposes_and_retries() {
+    let mut proposers = std::collections::BTreeSet::new();
+    let mut function = String::new();
+    for (position, line) in code_of(PRODUCTION_DRIVER) {
+        if let Some((_, signature)) = line.split_once("fn ") {
+            let name = signature.split(['(', '<']).next();
+            name.unwrap_or_default().clone_into(&mut function);
+        }
+        if line.contains(".propose(") || line.contains(".propose_to_a_leader(") {
+            assert!(
+                PROPOSERS.iter().any(|(known, _)| *known == function),
+                "{position}: write an `Update` in a pure crate, or give a reason in PROPOSERS"
+            );
+            proposers.insert(function.clone());
+        }
+    }
+    assert_eq!(
+        proposers.len(),
+        PROPOSERS.len(),
+        "only {proposers:?} propose"
+    );
+}
+
+/// After a rename the first test would look for words that no driver can use.
 #[test]
 fn the_shared_machines_use_every_item_that_drivers_must_not() {
     let code = code_of(&["engine"]);

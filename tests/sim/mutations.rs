@@ -8,7 +8,7 @@ use coracle_sim::Mutation;
 use coracle_sim::swarm::Plan;
 
 /// Every fault with the first seed that shows it.
-const CAUGHT: [(Mutation, u64); 20] = [
+const CAUGHT: [(Mutation, u64); 26] = [
     (Mutation::SkippedFsync, 1),
     (Mutation::WordBeforeFsync, 1),
     (Mutation::AnswerBeforeCommit, 1),
@@ -29,6 +29,12 @@ const CAUGHT: [(Mutation, u64); 20] = [
     (Mutation::ExitReportedEarly, 1),
     (Mutation::ImageNotSynced, 1),
     (Mutation::FetchedImageDropped, 1),
+    (Mutation::RevocationUnchecked, 1),
+    (Mutation::BlindRevocation, 1),
+    (Mutation::BlindSettings, 1),
+    (Mutation::BlindJoin, 3),
+    (Mutation::TokenNotSpent, 4),
+    (Mutation::KeysForLeavingMember, 3),
 ];
 
 /// How many seeds from the recorded one on are tried: a change of the draws moves it.

@@ -54,7 +54,7 @@ impl Authenticator {
                     Ok((user, _)) => {
                         return Ok((
                             user,
-                            Some(Credential::new(&trust.identity, Holder::ServiceAccount)),
+                            Some(Credential::new(&*trust.identity, Holder::ServiceAccount)),
                         ));
                     }
                     Err(why) => why,

@@ -11,10 +11,11 @@ use std::sync::Arc;
 
 use coracle_disk::{DataDirectory, Life, MARK, Remedy};
 use coracle_engine::PublicKeys;
+use coracle_engine::credentials::{Keys, NextKeys};
 use coracle_replica::{Error, ErrorKind};
 use serde::{Deserialize, Serialize};
 
-use crate::tls::{Authority, LINKS_MAX, random_token};
+use crate::tls::{Authority, LINKS_MAX, ca_hash, random_token};
 use crate::tokens::TokenKey;
 
 /// The authority of the API server and its users, but for its key, by which a directory is known as
@@ -70,7 +71,7 @@ pub struct Identity {
 /// replaces all.
 #[derive(Clone, Deserialize, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Replacement {
+pub struct Replacement {
     /// The number of replacements, this one included.
     pub(crate) generation: u64,
     authority: Authority,
@@ -86,7 +87,7 @@ pub(crate) struct Replacement {
 
 impl Replacement {
     /// The parts that the cluster publishes.
-    pub(crate) fn public_keys(&self) -> Result<PublicKeys, Error> {
+    fn public_keys(&self) -> Result<PublicKeys, Error> {
         Ok(PublicKeys {
             authority: self.authority.certificate.clone(),
             front_proxy_authority: self.front_proxy_authority.certificate.clone(),
@@ -97,6 +98,46 @@ impl Replacement {
     /// The replacement in a data directory, if it has one.
     fn kept_in(directory: &DataDirectory) -> Option<Self> {
         serde_json::from_slice(&directory.read(MARK).ok()??).ok()
+    }
+}
+
+impl Keys for Identity {
+    type Replacement = Replacement;
+    type Error = Error;
+
+    fn generation(&self) -> u64 {
+        self.replacement.as_ref().map_or(0, Self::generation_of)
+    }
+
+    fn generation_of(replacement: &Replacement) -> u64 {
+        replacement.generation
+    }
+
+    fn admin_token(&self) -> &str {
+        &self.token
+    }
+
+    fn ca_hash(&self) -> Option<String> {
+        ca_hash(&self.authority.certificate)
+    }
+
+    fn replaced_by(&self, replacement: Replacement) -> Result<Self, Error> {
+        Ok(Self {
+            authority: replacement.authority.clone(),
+            peer_authority: self.peer_authority.clone(),
+            token: random_token()?,
+            token_key: Arc::new(TokenKey::read(&replacement.token_key)?),
+            pod_range: self.pod_range,
+            replacement: Some(replacement),
+        })
+    }
+}
+
+impl std::fmt::Debug for Replacement {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Replacement")
+            .field("generation", &self.generation)
+            .finish_non_exhaustive()
     }
 }
 
@@ -135,13 +176,6 @@ impl Identity {
         })
     }
 
-    /// How often the cluster has replaced its keys.
-    pub fn generation(&self) -> u64 {
-        self.replacement
-            .as_ref()
-            .map_or(0, |replacement| replacement.generation)
-    }
-
     /// The authority of the front proxy. It signs for no user, so no user can pose as the front
     /// proxy.
     pub fn front_proxy_authority(&self) -> &Authority {
@@ -153,13 +187,13 @@ impl Identity {
     }
 
     /// Generates the next keys.
-    pub(crate) fn next_keys(&self) -> Result<Replacement, Error> {
+    pub fn next_keys(&self) -> Result<NextKeys<Self>, Error> {
         let generation = self.generation() + 1;
         let former = self
             .replacement
             .iter()
             .flat_map(|replacement| &replacement.former);
-        Ok(Replacement {
+        let replacement = Replacement {
             generation,
             authority: self
                 .authority
@@ -172,18 +206,10 @@ impl Identity {
                 .take(LINKS_MAX)
                 .cloned()
                 .collect(),
-        })
-    }
-
-    /// The identity with these keys and a new administrator's token.
-    pub(crate) fn replaced_by(&self, replacement: Replacement) -> Result<Self, Error> {
-        Ok(Self {
-            authority: replacement.authority.clone(),
-            peer_authority: self.peer_authority.clone(),
-            token: random_token()?,
-            token_key: Arc::new(TokenKey::read(&replacement.token_key)?),
-            pod_range: self.pod_range,
-            replacement: Some(replacement),
+        };
+        Ok(NextKeys {
+            public: replacement.public_keys()?,
+            replacement,
         })
     }
 
@@ -446,7 +472,9 @@ mod tests {
             let folder = tempfile::tempdir().unwrap();
             let directory = DataDirectory::open(folder.path(), None).unwrap();
             let old = Identity::kept_in(&directory, None).unwrap();
-            let new = old.replaced_by(old.next_keys().unwrap()).unwrap();
+            let new = old
+                .replaced_by(old.next_keys().unwrap().replacement)
+                .unwrap();
             for name in &order[..written] {
                 write(&directory, name, &new.text(name)).unwrap();
             }

@@ -474,6 +474,12 @@ pub fn fingerprint_of(certificate: &CertificateDer<'_>) -> Option<String> {
     Some(fingerprint(certificate.public_key().raw))
 }
 
+/// The hash by which a join token pins a CA. `None` if `certificate` is not PEM.
+pub fn ca_hash(certificate: &str) -> Option<String> {
+    let der = CertificateDer::from_pem_slice(certificate.as_bytes()).ok()?;
+    Some(fingerprint(&der))
+}
+
 /// The SHA-256 of some bytes, in hexadecimal.
 pub fn fingerprint(bytes: &[u8]) -> String {
     hex::encode(Sha256::digest(bytes))

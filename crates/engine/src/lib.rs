@@ -7,6 +7,7 @@
 mod bootstrap;
 mod cluster_record;
 mod control_plane;
+pub mod credentials;
 mod feature_level;
 mod forward;
 mod inbox;
@@ -22,7 +23,9 @@ mod readiness;
 mod recovery;
 mod request;
 mod reserve;
+pub mod settings;
 mod statistics;
+pub mod update;
 pub mod worker;
 
 pub use cluster_record::{CLUSTERS, ClusterRecord, PublicKeys};
@@ -43,5 +46,7 @@ pub use peer::{PEER_MESSAGE_BYTES_MAX, PeerMessage};
 pub use quorum::QuorumLoss;
 pub use readiness::{Published, Readiness};
 pub use recovery::{REVISION_JUMP, found_anew};
-pub use request::{Answer, Interrupted, Proposal, RequestHandler, Step, Wait, Waited, unavailable};
+pub use request::{
+    Answer, Interrupted, Proposal, RequestHandler, Requester, Step, Wait, Waited, unavailable,
+};
 pub use statistics::{Counts, Statistics};

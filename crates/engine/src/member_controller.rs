@@ -27,9 +27,10 @@ use coracle_store::View;
 use serde_json::{Value, json};
 
 pub use self::aggregator::{Availability, SweepCall, Sweeper};
+pub(crate) use self::image_copies::write_image;
 pub use self::image_copies::{
-    EntryWrite, ImageCall, ImageCopies, ImageError, ImageSource, ImageStep, ImageTask, LocalImage,
-    NodeImage, Occasion, Resume, compare_image, listed_image, write_image,
+    ImageCall, ImageCopies, ImageError, ImageSource, ImageTask, LocalImage, NodeImage, Occasion,
+    ReconcileImage, RemoveImage, Resume, StoreAnswer, StoreCall, listed_image,
 };
 pub use self::manager::{Input, Job, MemberManager, Output};
 pub use self::misplaced_pods::MisplacedPods;

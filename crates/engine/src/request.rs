@@ -18,6 +18,7 @@ use coracle_apiserver::{
 };
 use coracle_base::{Now, Rng};
 
+use crate::credentials::{Credential, KeyHolder};
 use crate::readiness::{Barrier, Published};
 
 pub use proposal::Proposal;
@@ -64,12 +65,35 @@ pub enum Step {
     Call(Callout),
 }
 
+/// On whose behalf a request runs. That decides under which condition its writes commit.
+#[derive(Clone, Debug)]
+pub enum Requester {
+    /// A caller with nothing to revoke, such as a node, the embedding program or an anonymous
+    /// client.
+    Unconditional,
+    /// A client with a token or a certificate. Its writes fail once the credential is revoked.
+    Client(Credential),
+    /// A controller of the leader. Its writes fail in any other term.
+    Leader {
+        /// The term of [`crate::Output::Prepare`].
+        term: u64,
+    },
+}
+
+impl Requester {
+    fn term(&self) -> Option<u64> {
+        match self {
+            Self::Leader { term } => Some(*term),
+            Self::Unconditional | Self::Client(_) => None,
+        }
+    }
+}
+
 /// One request on its way through a member.
 #[derive(Debug)]
 pub struct RequestHandler {
     machine: RequestMachine,
-    /// The term of the lead whose controller makes the request.
-    term: Option<u64>,
+    requester: Requester,
     /// Whether a member without a majority may answer from its last state.
     accepts_stale: bool,
     /// The transaction under way.
@@ -77,18 +101,17 @@ pub struct RequestHandler {
 }
 
 impl RequestHandler {
-    /// Starts a request. `term` is that of [`crate::Output::Prepare`], and `None` for a client.
-    /// `rng` gives uids and generated names.
+    /// Starts a request. `rng` gives uids and generated names.
     pub fn start(
-        member: &impl Published,
+        member: &impl KeyHolder,
         (options, heartbeats): (&Arc<ServerOptions>, &Heartbeats),
         now: Now,
         request: Request,
-        term: Option<u64>,
+        requester: Requester,
         rng: Rng,
     ) -> (Self, Step) {
         // A leader's view is current, and apply refuses the transactions of a past term.
-        let barrier = if term.is_some() {
+        let barrier = if requester.term().is_some() {
             Barrier::Never
         } else {
             Barrier::of(&request, options, member)
@@ -101,7 +124,7 @@ impl RequestHandler {
         };
         let mut handler = Self {
             machine: new(request),
-            term,
+            requester,
             accepts_stale,
             proposal: None,
         };
@@ -116,6 +139,7 @@ impl RequestHandler {
             }
             _ => handler.follow(member, now, next),
         };
+        let step = handler.guard(member, step);
         (handler, step)
     }
 
@@ -125,7 +149,36 @@ impl RequestHandler {
     ///
     /// After [`Step::Done`], or with a result that the last step did not ask for: that is a defect
     /// of the driver.
-    pub fn resume(&mut self, member: &impl Published, now: Now, waited: Waited) -> Step {
+    pub fn resume(&mut self, member: &impl KeyHolder, now: Now, waited: Waited) -> Step {
+        let step = self.next_step(member, now, waited);
+        self.guard(member, step)
+    }
+
+    /// Makes a client's write fail after a revocation that this member has not applied yet. A write
+    /// passes no read barrier, so a member that wakes from sleep would otherwise forward the writes
+    /// of revoked credentials.
+    fn guard(&self, member: &impl KeyHolder, mut step: Step) -> Step {
+        let Requester::Client(credential) = &self.requester else {
+            return step;
+        };
+        let transactions = match &mut step {
+            Step::Wait(Wait::Submit { transaction, .. }) => std::slice::from_mut(transaction),
+            Step::Wait(Wait::SubmitAll { transactions, .. }) => transactions.as_mut_slice(),
+            _ => return step,
+        };
+        let trust = member.trust();
+        if let Err(status) = trust.check(credential) {
+            return Step::Done(Answer::Response(status.into()));
+        }
+        if member.readiness().needs_barrier() {
+            for transaction in transactions {
+                transaction.preconditions.push(trust.no_newer_revocation());
+            }
+        }
+        step
+    }
+
+    fn next_step(&mut self, member: &impl Published, now: Now, waited: Waited) -> Step {
         if let Some(proposal) = &mut self.proposal {
             let step = proposal.resume(member, waited);
             return self.proposed(member, now, step);
@@ -175,7 +228,7 @@ impl RequestHandler {
                 until: now.mono + REVISION_WAIT,
             }),
             Next::Propose(mut transaction) => {
-                transaction.term = self.term;
+                transaction.term = self.requester.term();
                 let (proposal, step) = Proposal::retrying(member, now.mono, transaction);
                 self.proposal = Some(proposal);
                 self.proposed(member, now, step)
@@ -188,7 +241,7 @@ impl RequestHandler {
                     return self.advance(member, now, Resume::CompletedAll(refusals.collect()));
                 }
                 for transaction in &mut transactions {
-                    transaction.term = self.term;
+                    transaction.term = self.requester.term();
                 }
                 Step::Wait(Wait::SubmitAll {
                     transactions,

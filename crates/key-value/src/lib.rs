@@ -11,6 +11,7 @@
 //! flight, so an account may exceed the bounds by those.
 
 mod scope;
+mod write;
 
 use std::collections::BTreeMap;
 
@@ -28,6 +29,7 @@ use coracle_store::{DeferredOp, Precondition, Transaction, View, Write};
 use serde_json::json;
 
 pub use scope::scope_of;
+pub use write::{WriteKeys, Writer};
 
 /// The longest key, in bytes.
 pub const KEY_BYTES_MAX: usize = 256;

@@ -12,13 +12,14 @@ use coracle_credentials::identity::Identity;
 use coracle_credentials::keyring::Keyring;
 use coracle_credentials::tls::random_token;
 use coracle_disk::{DataDirectory, Life, has_log};
+use coracle_engine::settings::ChangeSettings;
 use coracle_engine::{MemberRecord, small_members};
 #[cfg(all(feature = "daemon", target_os = "linux"))]
 use coracle_network::host_network::Privileged;
 use coracle_raft::MemberId;
 use coracle_replica::clock::Clock;
 use coracle_replica::member_file::MemberFile;
-use coracle_replica::{Error, ErrorKind, settings};
+use coracle_replica::{Error, ErrorKind};
 use coracle_server::audit::AuditLog;
 use coracle_server::http;
 use coracle_store::View;
@@ -229,7 +230,11 @@ async fn complete(
     let asked = &process.settings.cluster_settings;
     if !asked.is_empty() {
         let asked = serde_json::to_vec(asked).unwrap_or_default();
-        settings::change(&cluster.server().replica, &asked)
+        let change = ChangeSettings::parse(&asked).map_err(|status| Error::api(&status))?;
+        cluster
+            .server()
+            .replica
+            .update(change)
             .await
             .map_err(|status| Error::api(&status))?;
     }

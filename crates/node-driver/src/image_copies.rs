@@ -1,5 +1,5 @@
 //! Imported images between members: the disk and network work for the pure [`ImageCopies`] and
-//! [`compare_image`].
+//! [`ReconcileImage`].
 //!
 //! The replicated list says which nodes have an image. A node fetches the contents from one of
 //! them, and verifies them by their digest. It replaces a damaged copy of its own in the same way.
@@ -13,14 +13,15 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
+use coracle_api::Status;
 use coracle_api::cluster::images::{ClusterImage, IMAGES, ImageVersion};
 use coracle_api::phrases::{NO_NODE_SENT_IMAGE, NOT_WEBASSEMBLY, OTHER_ARCHITECTURE};
-use coracle_engine::Published as _;
 use coracle_engine::member_controller::{
-    Context, ImageCall, ImageCopies, ImageStep, LocalImage, Occasion, compare_image, ready_nodes,
-    trusted_nodes, workers, write_image,
+    ImageCall, ImageCopies, LocalImage, Occasion, ReconcileImage, RemoveImage, StoreAnswer,
+    StoreCall, listed_image, ready_nodes, trusted_nodes, workers,
 };
 use coracle_engine::worker::Call;
+use coracle_engine::{Published as _, unavailable};
 use coracle_peers::transfer::{self, Chunks, Link};
 use coracle_replica::reconciler::Reconciler;
 use coracle_routes::table::{OfferImage, ReadImage};
@@ -41,8 +42,6 @@ const FETCHES_MAX: usize = 2;
 const OFFER_WAIT: Duration = Duration::from_secs(3);
 /// How long an import waits for the second copy.
 const COPY_WAIT: Duration = Duration::from_secs(10);
-/// The comparisons for one image while other nodes write its entry.
-const ROUNDS_MAX: u32 = 32;
 
 /// The file in a data directory where `snapshot restore` leaves a container image for the node's
 /// Engine.
@@ -72,6 +71,15 @@ struct Node {
     unlisted: Mutex<BTreeSet<String>>,
     has_unlisted: Notify,
     fetches: Semaphore,
+}
+
+impl Node {
+    /// The store for images of this kind: containers or WebAssembly.
+    fn store_for(&self, version: &ImageVersion) -> Option<&Arc<dyn Store>> {
+        self.stores
+            .iter()
+            .find(|store| store.holds_containers() == version.architecture.is_some())
+    }
 }
 
 impl fmt::Debug for Node {
@@ -164,11 +172,6 @@ pub struct Copies {
     pub nodes: Arc<ImageNodes>,
 }
 
-/// The entry of a canonical name, unless the image is removed.
-fn listed(view: &View, name: &str) -> Option<ClusterImage> {
-    ClusterImage::of(view.object(&ClusterImage::key(name))?).filter(|image| !image.is_removed)
-}
-
 impl Copies {
     /// Runs the controller of this member's node until the member stops.
     pub async fn run(self, reconciler: Reconciler) {
@@ -200,7 +203,7 @@ impl Copies {
         }
         let _lock = self.nodes.lock(&name).await;
         let local = self.reconcile(&name, Occasion::Watch).await?;
-        let Some(entry) = listed(&self.link.replica.view(), &name) else {
+        let Some(entry) = listed_image(&self.link.replica.view(), &name) else {
             return Ok(());
         };
         if self.is_damaged(&name).await {
@@ -228,7 +231,7 @@ impl Copies {
             .list(&IMAGES, None)
             .map(|object| ClusterImage::name_in(object.key()));
         names
-            .filter_map(|name| listed(&view, &name).map(|image| (name, image)))
+            .filter_map(|name| listed_image(&view, &name).map(|image| (name, image)))
             .collect()
     }
 
@@ -289,7 +292,7 @@ impl Copies {
         if local.is_some() && self.link.replica.quorum_loss().is_some() {
             return Ok(());
         }
-        let entry = listed(&self.link.replica.view(), &name);
+        let entry = listed_image(&self.link.replica.view(), &name);
         let known = entry
             .as_ref()
             .map(|entry| &entry.version)
@@ -304,7 +307,7 @@ impl Copies {
             _ if local.is_some() => return Ok(()),
             _ => None,
         };
-        let Some(entry) = listed(&self.link.replica.view(), &name) else {
+        let Some(entry) = listed_image(&self.link.replica.view(), &name) else {
             return Ok(());
         };
         if local
@@ -403,7 +406,7 @@ impl Copies {
         let lacks_copy = |view: &View| {
             let workers = workers(view);
             let is_trusted = |holder: &&str| workers.iter().all(|worker| worker != holder);
-            listed(view, &name)
+            listed_image(view, &name)
                 .filter(|image| image.holders().filter(is_trusted).count() < ImageCopies::WANTED)
         };
         let can_copy = |view: &View, image: &ClusterImage| {
@@ -442,22 +445,8 @@ impl Copies {
     ) -> Result<T, String> {
         let name = canonical_image_name(name).unwrap_or_default();
         let _lock = self.nodes.lock(&name).await;
-        for _ in 0..ROUNDS_MAX {
-            self.link.catch_up().await?;
-            let view = self.link.replica.view();
-            let Some(entry) = listed(&view, &name) else {
-                return Ok(locally(false));
-            };
-            let removed = ClusterImage {
-                is_removed: true,
-                since: self.link.replica.now().wall,
-                ..entry
-            };
-            if self.write(&view, &name, Some(&removed)).await? {
-                return Ok(locally(true));
-            }
-        }
-        Err("other nodes keep changing the image's entry".into())
+        let removed = self.link.replica.update(RemoveImage { name }).await;
+        removed.map(locally).map_err(|status| status.message)
     }
 
     /// The contents of an image on a node, if they have this checksum.
@@ -465,7 +454,8 @@ impl Copies {
         // Docker Engine applies the names in an archive before the node can verify it.
         let is_untrusted = |view: View| {
             workers(&view).iter().any(|worker| worker == node)
-                && listed(&view, name).is_none_or(|image| image.version.architecture.is_some())
+                && listed_image(&view, name)
+                    .is_none_or(|image| image.version.architecture.is_some())
         };
         if is_untrusted(self.link.replica.view()) {
             return Err("it is a worker, and only full members send container images".into());
@@ -517,62 +507,40 @@ impl Copies {
     async fn reconcile(
         &self,
         name: &str,
-        mut occasion: Occasion,
+        occasion: Occasion,
     ) -> Result<Option<LocalImage>, String> {
-        let mut is_current = false;
-        for _ in 0..ROUNDS_MAX {
-            let (store, local) = self.find(&self.link.node, name).await?.unzip();
-            let view = self.link.replica.view();
-            let context = Context {
-                view: &view,
-                now: self.link.replica.now(),
-                leads: false,
-            };
-            match (
-                compare_image(context, (name, &self.link.node), local.as_ref(), occasion),
-                store,
-            ) {
-                (ImageStep::Nothing, _) => return Ok(local),
-                // A member that has just started sees an old list.
-                _ if !is_current => {}
-                (ImageStep::Remove, Some(store)) => store.remove(name).await?,
-                (ImageStep::Remove, None) => return Ok(None),
-                (ImageStep::Write(entry), _) => {
-                    if self.write(&view, name, entry.as_deref()).await? {
-                        occasion = Occasion::Watch;
-                    }
-                }
-            }
-            self.link.catch_up().await?;
-            is_current = true;
+        let replica = &*self.link.replica;
+        let mut update = ReconcileImage::new(name, &self.link.node, occasion);
+        if replica.is_worker {
+            update = update.on_worker();
         }
-        Err("other nodes keep changing the image's entry".into())
+        let call = |call| self.call_store(name, call);
+        let reconciled = replica.run_update(replica, update, call).await;
+        reconciled.map_err(|status| status.message)
     }
 
-    /// Writes an entry; false if it has changed since the view.
-    async fn write(
-        &self,
-        view: &View,
-        name: &str,
-        entry: Option<&ClusterImage>,
-    ) -> Result<bool, String> {
-        if self.link.replica.is_worker {
-            let copy = entry
-                .and_then(|entry| entry.copies.get(&self.link.node))
-                .cloned();
-            return self
-                .link
-                .replica
-                .call(Call::ImageCopy(name.to_owned(), copy))
-                .await
-                .map_err(|status| status.message);
+    /// Does the IO of [`ReconcileImage`].
+    async fn call_store(&self, name: &str, call: StoreCall) -> Result<StoreAnswer, Status> {
+        let own = &self.link.node;
+        let failed = |why: String| unavailable(&why);
+        match call {
+            StoreCall::Find => {
+                let found = self.find(own, name).await.map_err(failed)?;
+                Ok(StoreAnswer::Found(found.map(|(_, local)| local)))
+            }
+            StoreCall::Remove(version) => {
+                let node = self.nodes.get(own).map_err(failed)?;
+                if let Some(store) = node.store_for(&version) {
+                    store.remove(name).await.map_err(failed)?;
+                }
+                Ok(StoreAnswer::Removed)
+            }
+            StoreCall::Report(copy) => {
+                let report = Call::ImageCopy(name.to_owned(), copy);
+                let is_recorded = self.link.replica.call(report).await?;
+                Ok(StoreAnswer::Reported { is_recorded })
+            }
         }
-        let written = self
-            .link
-            .replica
-            .propose_to_a_leader(write_image(view, name, entry)?)
-            .await;
-        Ok(written.map_err(|status| status.message)?.is_ok())
     }
 
     /// Replaces the node's image `local` by the listed one. The caller holds the name's lock.
@@ -586,10 +554,7 @@ impl Copies {
         let version = &entry.version;
         let node = self.nodes.get(own)?;
         let store = node
-            .stores
-            .iter()
-            .find(|store| store.holds_containers() == version.architecture.is_some());
-        let store = store
+            .store_for(version)
             .ok_or_else(|| {
             format!("the imported image is a container image, {NOT_WEBASSEMBLY}, and this node has no Docker Engine")
         })?;

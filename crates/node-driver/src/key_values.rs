@@ -15,18 +15,13 @@ use std::time::Duration;
 
 use coracle_api::Status;
 use coracle_apiserver::ServerOptions;
-use coracle_key_value::{Bucket, Prepared, Rows};
+use coracle_key_value::{Bucket, Prepared, Rows, WriteKeys, Writer};
 use coracle_replica::replica::Replica;
 use coracle_runtime::{KeyValueAnswer, KeyValueCall, KeyValueError};
-use coracle_store::{Refused, Transaction, View};
+use coracle_store::View;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-/// The attempts of a call on a contended key. Each failure means that another writer has succeeded.
-const TRIES: u32 = 200;
-/// Later attempts pause first, so that writers on slower members get their turn.
-const TRIES_AT_ONCE: u32 = 3;
-const PAUSE_MAX: Duration = Duration::from_millis(20);
 /// The writes of an account that a member has under way; others wait.
 const WRITES_MAX: usize = 32;
 /// The bytes of log that an account's writes on a member may take in a second, and at once after a
@@ -188,7 +183,15 @@ async fn answer(
         .acquire()
         .await
         .map_err(|error| KeyValueError::Other(error.to_string()))?;
-    write(store, &account, find, call).await
+    let writer = PendingWrite {
+        options: &store.options,
+        account: &account,
+        find,
+        call,
+        reserved: None,
+    };
+    let answered = store.replica.update(WriteKeys(writer)).await;
+    answered.map_err(unanswered)?
 }
 
 /// The bucket, by a view that has everything that was acknowledged if an older one does not know
@@ -218,70 +221,29 @@ async fn read(
     }
 }
 
-async fn write(
-    store: &KeyValues,
-    account: &Account,
-    find: Find<'_>,
-    call: &KeyValueCall,
-) -> Result<KeyValueAnswer, KeyValueError> {
-    // The view may be stale. Preconditions catch that for a write, and any other outcome is checked
-    // again on a current view.
-    let mut current = false;
-    for tries in 0..TRIES {
-        let view = store.replica.view();
-        let bucket = find(&view);
-        let prepared =
-            bucket.and_then(|bucket| account.prepare(&store.options, &bucket, &view, call));
-        let (transaction, answer, _reserved) = match prepared {
-            Ok((
-                Prepared::Write {
-                    transaction,
-                    answer,
-                    ..
-                },
-                reserved,
-            )) => (transaction, answer, reserved),
-            Ok((Prepared::Answer(answer), _)) if current => return Ok(answer),
-            Err(error) if current => return Err(error),
-            outdated => {
-                drop(outdated);
-                store.replica.read().await.map_err(unanswered)?;
-                current = true;
-                continue;
-            }
-        };
-        let wait = account.take(transaction.size());
-        if !wait.is_zero() {
-            tokio::time::sleep(wait).await;
-        }
-        match propose(store, transaction).await? {
-            Ok(()) => return Ok(answer),
-            Err(refused) if refused.moved_on() => pause(tries).await,
-            // The namespace is being deleted with all its keys.
-            Err(Refused::Terminating(_)) => return Err(KeyValueError::AccessDenied),
-            Err(refused) => {
-                return Err(KeyValueError::Other(format!(
-                    "the write was refused: {refused}"
-                )));
-            }
-        }
+/// A call that writes, with the room that it has reserved in its account.
+struct PendingWrite<'a> {
+    options: &'a ServerOptions,
+    account: &'a Account,
+    find: Find<'a>,
+    call: &'a KeyValueCall,
+    reserved: Option<Reserved<'a>>,
+}
+
+impl Writer for PendingWrite<'_> {
+    fn prepare(&mut self, view: &View) -> Result<Prepared, KeyValueError> {
+        // The last attempt's reservation must not count against this one.
+        self.reserved = None;
+        let bucket = (self.find)(view)?;
+        let (prepared, reserved) = self
+            .account
+            .prepare(self.options, &bucket, view, self.call)?;
+        self.reserved = Some(reserved);
+        Ok(prepared)
     }
-    Err(KeyValueError::Other(
-        "other clients keep writing the same key; try again".into(),
-    ))
-}
 
-async fn propose(
-    store: &KeyValues,
-    transaction: Transaction,
-) -> Result<Result<(), Refused>, KeyValueError> {
-    let outcome = store.replica.propose_to_a_leader(transaction).await;
-    Ok(outcome.map_err(unanswered)?.map(drop))
-}
-
-async fn pause(tries: u32) {
-    if tries >= TRIES_AT_ONCE {
-        tokio::time::sleep(Duration::from_millis(u64::from(tries)).min(PAUSE_MAX)).await;
+    fn charge(&mut self, bytes: usize) -> Duration {
+        self.account.take(bytes)
     }
 }
 

@@ -6,7 +6,6 @@
 //! interceptor.
 
 mod client;
-pub mod token;
 
 pub use client::{JoinOptions, join};
 

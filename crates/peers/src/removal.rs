@@ -1,5 +1,5 @@
 //! The removal of a member. `coracle members remove`, a recovery and a restore all use
-//! [`transaction`].
+//! [`MemberRecord::remove`].
 //!
 //! That write revokes the member's credentials and marks its node. A controller then deletes the
 //! Node and its pods.
@@ -8,30 +8,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_api::resources::NODES;
-use coracle_credentials::keyring;
 use coracle_engine::MemberRecord;
 use coracle_engine::member_controller::RemovedNodes;
 use coracle_engine::membership::removed_node;
 use coracle_replica::member_file::CONTROL_PLANE_ROLE;
 use coracle_replica::reconciler::Reconciler;
 use coracle_replica::replica::Replica;
-use coracle_store::{Entry, Store, Transaction, View};
+use coracle_store::{Entry, Store, Transaction};
 use futures_util::stream;
 
 /// How long `coracle members remove` waits for the deletion of the Node and its pods.
 const DELETION_WAIT: Duration = Duration::from_secs(20);
 
-/// The write that removes a member. `None` if the member is unlisted, or removed already.
-pub fn transaction(view: &View, member: &MemberRecord) -> Option<Transaction> {
-    let mut transaction = member.remove(view)?;
-    keyring::revoke_member(view, member.id, &mut transaction);
-    Some(transaction)
-}
-
 /// Removes members from a state that no process runs.
 pub fn remove_offline(store: &mut Store, term: u64, members: &[MemberRecord]) {
     for member in members {
-        if let Some(transaction) = transaction(&store.view(), member) {
+        if let Some(transaction) = member.remove(&store.view()) {
             apply(store, term, transaction);
         }
     }

@@ -5,11 +5,11 @@
 //!
 //! | module | holds |
 //! | --- | --- |
-//! | `replica`, `inbox` | reads and proposals from any thread, and the queues of the control loop behind them |
+//! | `replica`, `inbox` | reads, proposals and updates from any thread, and the queues of the control loop behind them |
 //! | `clock` | the system's clock, or a virtual one |
 //! | `supervisor` | how a member stops after a fault or its removal |
 //! | `reconciler` | the loop that runs a controller which needs IO |
-//! | `settings`, `member_file` | the cluster-wide settings, and the member's identity on disk |
+//! | `member_file` | the member's identity on disk |
 //! | `metrics`, `error` | the Prometheus metrics, and the library's error type |
 
 pub mod clock;
@@ -19,7 +19,6 @@ pub mod member_file;
 pub mod metrics;
 pub mod reconciler;
 pub mod replica;
-pub mod settings;
 pub mod supervisor;
 
 pub use error::{ClusterResult, Error, ErrorKind, Location};

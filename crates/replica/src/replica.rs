@@ -1,21 +1,23 @@
 //! A member's replica of the state, as other threads see it: the brain's published values, reads
 //! and proposals.
 //!
-//! The machines of `coracle-engine` decide what a read or a proposal waits for. This file only
-//! waits.
+//! The machines of `coracle-engine` decide what a read, a proposal or an update waits for. This
+//! file only waits.
 
+use std::convert::Infallible;
 use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;
 
 use coracle_api::Status;
 use coracle_base::{Instant, Now, wire};
+use coracle_engine::update::{Update, UpdateHandler, UpdateInput, UpdateStep};
 use coracle_engine::worker::{Call, Position};
 use coracle_engine::{
     ControlPlane, Input, Interrupted, Proposal, ProposalOutcome, Published, QuorumLoss, Readiness,
     Wait, Waited,
 };
-use coracle_raft::MemberId;
+use coracle_raft::{MemberId, Membership};
 use coracle_store::{Applied, Refused, Store, StoreOptions, Transaction, View};
 use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
@@ -58,7 +60,8 @@ pub struct Replica {
 struct Last {
     view: View,
     leader: Option<MemberId>,
-    voters: Vec<MemberId>,
+    /// The Raft group. A worker knows only its voters.
+    group: Membership,
 }
 
 /// The brain's ends of the channels that close with it.
@@ -82,7 +85,9 @@ impl Publisher {
         replica.last.send_if_modified(|last| {
             follow(&mut last.view, plane.view());
             last.leader = plane.leader();
-            last.voters.clone_from(&plane.membership().voters);
+            if last.group != *plane.membership() {
+                last.group.clone_from(plane.membership());
+            }
             // Nothing waits for this value.
             false
         });
@@ -116,7 +121,7 @@ impl Publisher {
             follow(&mut last.view, view);
             last.leader = position.and_then(|position| position.leader);
             if let Some(position) = position {
-                last.voters.clone_from(&position.voters);
+                last.group.voters.clone_from(&position.voters);
             }
         });
         self.local_views
@@ -190,7 +195,7 @@ impl Replica {
             last: watch::Sender::new(Last {
                 view: empty,
                 leader: None,
-                voters: Vec::new(),
+                group: Membership::default(),
             }),
         };
         (
@@ -241,7 +246,12 @@ impl Replica {
     /// The leader that this member knows of, and the voters.
     pub fn leader_and_voters(&self) -> (Option<MemberId>, Vec<MemberId>) {
         let last = self.last.borrow();
-        (last.leader, last.voters.clone())
+        (last.leader, last.group.voters.clone())
+    }
+
+    /// The Raft group as this member knows it. It is at least as new as [`Self::view`].
+    pub fn raft_group(&self) -> Membership {
+        self.last.borrow().group.clone()
     }
 
     /// The member's Raft status; `None` when its brain has ended.
@@ -287,7 +297,49 @@ impl Replica {
         wire::decode(&answer.await.map_err(|_| stopping())??).map_err(Status::internal)
     }
 
-    /// Proposes a transaction once.
+    /// Runs an update that needs neither keys nor IO of its own.
+    pub async fn update<U>(&self, update: U) -> Result<U::Output, Status>
+    where
+        U: Update<Self, Call = Infallible>,
+    {
+        self.run_update(self, update, no_calls).await
+    }
+
+    /// Runs an update to its end. `member` publishes this replica's state, and `call` does the
+    /// update's IO.
+    pub async fn run_update<M, U, F>(
+        &self,
+        member: &M,
+        update: U,
+        call: impl Fn(U::Call) -> F,
+    ) -> Result<U::Output, Status>
+    where
+        M: Published,
+        U: Update<M>,
+        F: Future<Output = Result<U::Answer, Status>>,
+    {
+        let (mut handler, mut step) = UpdateHandler::start(member, self.now(), update);
+        loop {
+            let input = match step {
+                UpdateStep::Done(result) => return result,
+                UpdateStep::Wait(wait) => {
+                    if matches!(wait, Wait::Submit { .. }) {
+                        self.check_is_full()?;
+                    }
+                    UpdateInput::Waited(self.wait(wait).await)
+                }
+                UpdateStep::Sleep(until) => {
+                    self.clock.wake_at(Some(until)).await;
+                    UpdateInput::Slept
+                }
+                UpdateStep::Call(asked) => UpdateInput::Answered(call(asked).await),
+            };
+            step = handler.resume(member, self.now(), input);
+        }
+    }
+
+    /// Proposes a transaction once. A caller that would retry after a conflict needs
+    /// [`Self::update`] instead.
     pub async fn propose(&self, transaction: Transaction) -> Proposed {
         self.finish(Proposal::once(self, self.now().mono, transaction))
             .await
@@ -401,6 +453,11 @@ impl Replica {
             .and_then(|loss| loss.clone());
         loss.map_or(Interrupted::Stopped, Interrupted::QuorumLost)
     }
+}
+
+/// The `call` of [`Replica::run_update`] for an update without IO of its own.
+pub fn no_calls<A>(call: Infallible) -> std::future::Ready<A> {
+    match call {}
 }
 
 /// The answer of a member that stops, to a request that has changed nothing.

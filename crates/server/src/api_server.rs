@@ -1,6 +1,7 @@
 //! A member's API server without its transport: it steps a [`RequestHandler`] for each request, and
 //! makes the handler's callouts.
 
+use std::convert::Infallible;
 use std::sync::{Arc, Mutex};
 
 use coracle_api::annotations::scale_to_zero::{IDLE_TIMES_PATH, IdleTimes};
@@ -8,10 +9,14 @@ use coracle_api::{Request, Response, Status};
 use coracle_apiserver::{Callout, Heartbeats, ServerOptions, TunnelSpec};
 use coracle_base::Rng;
 use coracle_credentials::auth::Authenticator;
-use coracle_credentials::keyring::changes::TokenPublisher;
-use coracle_credentials::keyring::{Credential, Keyring};
+use coracle_credentials::identity::Identity;
+use coracle_credentials::keyring::{Credential, Keyring, TokenPublisher, Trust};
+use coracle_engine::credentials::KeyHolder;
+use coracle_engine::update::Update;
 use coracle_engine::worker::{Call, is_own_pod};
-use coracle_engine::{Answer, Published, RequestHandler, Step, Wait, Waited};
+use coracle_engine::{
+    Answer, Published, QuorumLoss, Readiness, RequestHandler, Requester, Step, Waited,
+};
 use coracle_network::DataPlane;
 use coracle_network::traffic::ServiceTraffic;
 use coracle_node_driver::image_copies::Copies;
@@ -20,8 +25,9 @@ use coracle_node_driver::node::{MemberApi, Nodes};
 use coracle_node_driver::volumes::Volumes;
 use coracle_peers::Peers;
 use coracle_peers::transfer::Link;
-use coracle_raft::MemberId;
-use coracle_replica::replica::Replica;
+use coracle_raft::{MemberId, Membership};
+use coracle_replica::replica::{Replica, no_calls};
+use coracle_store::View;
 use futures_util::future::BoxFuture;
 
 use crate::extensions::Extensions;
@@ -43,6 +49,36 @@ pub struct ApiServer {
     /// The sources of the metrics API.
     pub nodes: Arc<Nodes>,
     pub peers: Arc<Peers>,
+}
+
+impl Published for ApiServer {
+    fn readiness(&self) -> Readiness {
+        self.replica.readiness()
+    }
+
+    fn view(&self) -> View {
+        self.replica.view()
+    }
+
+    fn last_view(&self) -> View {
+        self.replica.last_view()
+    }
+
+    fn quorum_loss(&self) -> Option<QuorumLoss> {
+        self.replica.quorum_loss()
+    }
+}
+
+impl KeyHolder for ApiServer {
+    type Keys = Identity;
+
+    fn trust(&self) -> Arc<Trust> {
+        self.keyring.trust()
+    }
+
+    fn raft_group(&self) -> Membership {
+        self.replica.raft_group()
+    }
 }
 
 impl ApiServer {
@@ -88,10 +124,19 @@ impl ApiServer {
         }
     }
 
+    /// Runs an update that needs this member's keys.
+    pub(crate) async fn update<U>(&self, update: U) -> Result<U::Output, Status>
+    where
+        U: Update<Self, Call = Infallible>,
+    {
+        self.replica.run_update(self, update, no_calls).await
+    }
+
     /// Takes a request to its end, or to the stream that it turns into. `turn` is the slot that a
     /// client over a socket holds.
     pub(crate) async fn answer(&self, request: Request, turn: Option<&mut Turn>) -> Answer {
-        self.answer_from(&*self.replica, request, None, turn).await
+        self.answer_from(self, request, Requester::Unconditional, turn)
+            .await
     }
 
     /// The same for a client. Its writes count only while the cluster accepts its credential.
@@ -101,26 +146,18 @@ impl ApiServer {
         request: Request,
         turn: Option<&mut Turn>,
     ) -> impl Future<Output = Answer> {
-        self.run(&*self.replica, request, (None, credential), turn)
+        let requester = credential
+            .cloned()
+            .map_or(Requester::Unconditional, Requester::Client);
+        self.answer_from(self, request, requester, turn)
     }
 
-    /// [`Self::answer`] over the views of `member`. A request with a `term` is one of the control
-    /// plane.
-    pub(crate) fn answer_from(
+    /// [`Self::answer`] over the views of `member`.
+    pub(crate) async fn answer_from(
         &self,
-        member: &(impl Published + Sync),
+        member: &(impl KeyHolder + Sync),
         request: Request,
-        term: Option<u64>,
-        turn: Option<&mut Turn>,
-    ) -> impl Future<Output = Answer> {
-        self.run(member, request, (term, None), turn)
-    }
-
-    async fn run(
-        &self,
-        member: &(impl Published + Sync),
-        request: Request,
-        (term, credential): (Option<u64>, Option<&Credential>),
+        requester: Requester,
         mut turn: Option<&mut Turn>,
     ) -> Answer {
         let replica = &*self.replica;
@@ -130,20 +167,13 @@ impl ApiServer {
             server,
             replica.now(),
             request,
-            term,
+            requester,
             self.fork_rng(),
         );
         loop {
             let waited = match step {
                 Step::Done(answer) => return answer,
-                Step::Wait(mut wait) => {
-                    if let Some(Err(status)) =
-                        credential.map(|credential| self.guard(&mut wait, credential))
-                    {
-                        return Answer::Response(status.into());
-                    }
-                    replica.wait(wait).await
-                }
+                Step::Wait(wait) => replica.wait(wait).await,
                 Step::Call(Callout::Usage) => Waited::Called(Ok(self.usage().await)),
                 Step::Call(Callout::Webhooks(calls)) => {
                     match self.call_webhooks(&calls, turn.as_deref_mut()).await {
@@ -155,25 +185,6 @@ impl ApiServer {
             };
             step = handler.resume(member, replica.now(), waited);
         }
-    }
-
-    /// Makes a write fail behind a revocation that this member has not applied yet. A write passes
-    /// no read barrier, so a member that wakes from sleep would otherwise forward the writes of
-    /// revoked credentials.
-    fn guard(&self, wait: &mut Wait, credential: &Credential) -> Result<(), Status> {
-        let transactions = match wait {
-            Wait::Submit { transaction, .. } => std::slice::from_mut(transaction),
-            Wait::SubmitAll { transactions, .. } => transactions.as_mut_slice(),
-            Wait::Read | Wait::Revision { .. } => return Ok(()),
-        };
-        let trust = self.keyring.trust();
-        trust.check(credential)?;
-        if self.replica.readiness().needs_barrier() {
-            for transaction in transactions {
-                transaction.preconditions.push(trust.no_newer_revocation());
-            }
-        }
-        Ok(())
     }
 
     /// The usage of the cluster's nodes, this process's first.
@@ -215,7 +226,7 @@ impl ApiServer {
         }
         let read = (request.method == coracle_api::Method::Get).then(|| request.clone());
         match (
-            self.answer_from(&*self.replica, request, Some(term), None)
+            self.answer_from(self, request, Requester::Leader { term }, None)
                 .await,
             read,
         ) {

@@ -11,6 +11,7 @@ use coracle_apiserver::{TunnelSpec, WebhookCall, WebhookOutcome, WebhookScript};
 use coracle_credentials::keyring::Keyring;
 use coracle_credentials::tls;
 use coracle_engine::Answer;
+use coracle_engine::credentials::Keys as _;
 use coracle_engine::member_controller::{Availability, SweepCall, Sweeper};
 use coracle_network::extension::{Client, Server, name_user};
 use coracle_replica::clock::Clock;

@@ -8,11 +8,11 @@ use coracle_api::well_known::WORKER_ROLE;
 use coracle_apiserver::store_quota;
 use coracle_base::Timestamp;
 use coracle_credentials::tls::ServerCertificate;
+use coracle_engine::settings;
 use coracle_engine::{MemberRecord, Wants, small_members};
 use coracle_peers::MemberReport;
 use coracle_raft::MemberId;
 use coracle_replica::member_file::CONTROL_PLANE_ROLE;
-use coracle_replica::settings;
 use coracle_why::{Certificate, Machine, Member, Members, Role};
 
 use crate::api_server::ApiServer;

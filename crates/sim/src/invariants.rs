@@ -2,6 +2,7 @@
 
 mod acknowledged_writes;
 mod agreement;
+pub(crate) mod credentials;
 pub(crate) mod image_holders;
 pub(crate) mod image_replicas;
 pub(crate) mod image_versions;
@@ -47,6 +48,7 @@ pub(crate) struct Invariants {
     replica_bounds: replica_bounds::ReplicaBounds,
     one_instance: one_instance::OneInstance,
     serving: serving::Serving,
+    pub(crate) ledger: credentials::Ledger,
     pub(crate) rollout_bounds: rollout_bounds::RolloutBounds,
     /// `None` while these checks are off.
     pub(crate) workloads: Option<workloads::Workloads>,
@@ -63,6 +65,7 @@ impl Invariants {
     ) -> Checked {
         revisions_rise::check(before, view, changes)?;
         one_instance::changed(changes)?;
+        self.ledger.changed(view, changes)?;
         self.rollout_bounds
             .changed(now, view, &self.serving, changes)?;
         if let Some(workloads) = &mut self.workloads {

@@ -50,11 +50,23 @@ pub enum Mutation {
     ImageNotSynced,
     /// A node verifies a fetched image, and never stores it.
     FetchedImageDropped,
+    /// A client's write loses its precondition that no revocation has come first.
+    RevocationUnchecked,
+    /// A revocation or a replacement of the keys overwrites a concurrent one.
+    BlindRevocation,
+    /// A change of the settings overwrites a concurrent one.
+    BlindSettings,
+    /// A join commits even if its token was revoked after the member checked it.
+    BlindJoin,
+    /// A join lists the machine without counting the use of its token.
+    TokenNotSpent,
+    /// The keys are replaced while a removed member still receives the log.
+    KeysForLeavingMember,
 }
 
 impl Mutation {
     /// Every one.
-    pub const ALL: [Self; 20] = [
+    pub const ALL: [Self; 26] = [
         Self::SkippedFsync,
         Self::WordBeforeFsync,
         Self::AnswerBeforeCommit,
@@ -75,6 +87,12 @@ impl Mutation {
         Self::ExitReportedEarly,
         Self::ImageNotSynced,
         Self::FetchedImageDropped,
+        Self::RevocationUnchecked,
+        Self::BlindRevocation,
+        Self::BlindSettings,
+        Self::BlindJoin,
+        Self::TokenNotSpent,
+        Self::KeysForLeavingMember,
     ];
 
     /// Whether only a run with volumes and images can show it.

@@ -5,6 +5,7 @@
 //! Invariants are looked at after every event and a broken one panics, so a run that returns was a
 //! good one. Nothing here knows a clock or a thread: the caller has these.
 
+mod admin;
 mod fault;
 mod heal;
 mod load;
@@ -90,12 +91,14 @@ impl Plan {
     /// When an invariant fails.
     pub fn run(&self) -> Report {
         let mut run = Run::begin(self);
+        run.begin_administration();
         run.begin_storage();
         run.begin_workloads();
         run.under_faults();
         run.heal_a_quorum();
         run.heal_everybody();
         run.end_storage();
+        run.check_keys_spread();
         run.end_workloads();
         run.roll_out();
         run.check_attacks();
@@ -112,6 +115,7 @@ struct Run<'a> {
     rng: Rng,
     /// The generator for the commands about volumes and images.
     storage_rng: Rng,
+    admins: admin::Administrators,
     faults: u64,
     operations: u64,
     /// The last value that was written: none is written twice.
@@ -176,6 +180,7 @@ impl<'a> Run<'a> {
             c,
             rng,
             storage_rng: Rng::seeded(plan.seed ^ storage::RUN_DRAWS),
+            admins: admin::Administrators::new(plan.seed),
             faults: 0,
             operations: 0,
             value: 0,
@@ -206,6 +211,7 @@ impl<'a> Run<'a> {
             self.c.run_for(next.saturating_sub(self.c.elapsed()));
             if next == operation {
                 self.operate();
+                self.administer();
                 operation = next + self.about(self.plan.operation_every);
             } else if next == fault {
                 self.strike();

@@ -96,10 +96,30 @@ pub enum Class {
     DiskErrors,
     /// Members that lost their volumes and images for good.
     LostDisks,
+    /// Acknowledged writes with a certificate or a token.
+    CredentialWrites,
+    /// Writes that a member had authenticated, and that a revocation then stopped.
+    OvertakenWrites,
+    /// Acknowledged revocations of a user's certificates.
+    UserRevocations,
+    /// Acknowledged replacements of the keys.
+    KeyReplacements,
+    /// Machines that a join token admitted.
+    Joins,
+    /// Joins that a listed machine repeated, because it had got no answer.
+    RepeatedJoins,
+    /// Joins that were refused with a token that had no uses left.
+    UsedUpTokens,
+    /// Acknowledged promotions and removals of members.
+    RoleChanges,
+    /// Acknowledged changes of a setting.
+    SettingsChanges,
+    /// Transactions of updates that a concurrent write overtook.
+    UpdateConflicts,
 }
 
 /// Every class, with its label.
-const NAMES: [(Class, &str); 45] = [
+const NAMES: [(Class, &str); 55] = [
     (Class::Acknowledged, "acknowledged"),
     (Class::Unknown, "unknown"),
     (Class::Elections, "elections"),
@@ -145,6 +165,16 @@ const NAMES: [(Class, &str); 45] = [
     (Class::BrokenTransfers, "transfers broken"),
     (Class::DiskErrors, "disk errors"),
     (Class::LostDisks, "disks lost"),
+    (Class::CredentialWrites, "writes with credentials"),
+    (Class::OvertakenWrites, "writes overtaken by a revocation"),
+    (Class::UserRevocations, "users revoked"),
+    (Class::KeyReplacements, "keys replaced"),
+    (Class::Joins, "joins with a token"),
+    (Class::RepeatedJoins, "joins repeated"),
+    (Class::UsedUpTokens, "joins with a used-up token"),
+    (Class::RoleChanges, "roles changed"),
+    (Class::SettingsChanges, "settings changed"),
+    (Class::UpdateConflicts, "conflicts of updates"),
 ];
 
 /// The counts of occurrences, by class.

@@ -4,7 +4,9 @@
 //! after them. Nothing here decides anything about Kubernetes: inputs go to the machines, and the
 //! world simulates their outputs.
 
+mod admin;
 mod controller;
+mod keyring;
 mod member;
 mod mutant;
 mod node;
@@ -12,6 +14,7 @@ mod request;
 mod restore;
 mod storage;
 mod task;
+mod update;
 mod watch;
 
 use std::collections::BTreeMap;
@@ -36,10 +39,13 @@ use crate::timeline::Timelines;
 use crate::trace::Trace;
 use crate::{Mutation, Totals};
 
+pub(crate) use admin::{Delivery, HOST_NAME};
+pub(crate) use keyring::ClusterKeys;
 pub(crate) use member::Member;
 pub(crate) use node::{MEMBER_NODE, SimulatedNode};
 pub(crate) use request::{Flow, Origin};
 pub use restore::Backup;
+pub(crate) use task::Process;
 
 /// The salt that separates the member network's draws from all others.
 const NETWORK: u64 = 0x6e65_7477_6f72_6b00;

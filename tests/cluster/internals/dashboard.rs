@@ -363,7 +363,7 @@ async fn a_session_ends_with_the_revocation_of_the_certificate_that_made_it() {
     });
     certified
         .extensions_mut()
-        .insert(Credential::new(&server.api.keyring.identity(), holder));
+        .insert(Credential::new(&*server.api.keyring.identity(), holder));
     let offer = value(send(&cluster, certified).await).await;
     let session = redeem(
         &cluster,

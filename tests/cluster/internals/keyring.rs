@@ -2,16 +2,20 @@
 
 use axum::body::Body;
 use coracle::{Cluster, ClusterClock};
-use coracle_api::UserInfo;
-use coracle_credentials::keyring::{Credential, Holder, KEYS, REVOCATIONS, put};
+use coracle_api::{Attributes, ObjectKey, UserInfo, canonical_json};
+use coracle_credentials::keyring::{Credential, Holder};
+use coracle_engine::CLUSTERS;
 use coracle_server::http::Trusted;
-use coracle_store::Transaction;
+use coracle_store::{Transaction, Write};
 use http_body_util::BodyExt as _;
 use serde_json::{Value, json};
 use tower::ServiceExt as _;
 
 use super::Internals as _;
 
+/// The names of the stored objects.
+const KEYS: &str = "keys";
+const REVOCATIONS: &str = "revocations";
 const NAMESPACES: &str = "GET /api/v1/namespaces";
 
 const REPLACE_KEYS: &str = "POST /coracle/v1/keys/replace";
@@ -35,7 +39,7 @@ fn certificate(cluster: &Cluster, user: &str) -> Client {
         name: user.into(),
         signed_at: server.replica.view().revision(),
     };
-    Client::Certificate(Credential::new(&server.api.keyring.identity(), holder))
+    Client::Certificate(Credential::new(&*server.api.keyring.identity(), holder))
 }
 
 /// Sends `METHOD PATH`, and returns the body of a success or the message of a refusal.
@@ -66,8 +70,14 @@ async fn ask(cluster: &Cluster, client: &Client, line: &str) -> Result<Value, St
 }
 
 async fn damage(cluster: &Cluster, name: &str) {
+    let body = json!({"metadata": {"name": name}, "spec": {"users": 7}});
+    let put = Write::Put {
+        key: ObjectKey::new(CLUSTERS, "", name),
+        body: canonical_json(&body).into(),
+        attributes: Attributes::new(),
+    };
     let transaction = Transaction {
-        writes: vec![put(name, &json!({"users": 7}))],
+        writes: vec![put],
         ..Transaction::default()
     };
     cluster

@@ -3,7 +3,7 @@
 use coracle::{Cluster, ClusterClock};
 use coracle_api::cluster::settings::ClusterSettings;
 use coracle_api::{Attributes, canonical_json};
-use coracle_replica::settings::change;
+use coracle_engine::settings::ChangeSettings;
 use coracle_store::{Transaction, Write};
 use serde_json::json;
 
@@ -46,9 +46,8 @@ async fn unreadable_settings_admit_no_privileged_pod_until_they_are_set_again() 
             .concat()
             .contains("`coracle settings`")
     );
-    change(&server.replica, br#"{"podSecurity": "privileged"}"#)
-        .await
-        .unwrap();
+    let change = ChangeSettings::parse(br#"{"podSecurity": "privileged"}"#).unwrap();
+    server.replica.update(change).await.unwrap();
     cluster.apply(POD).await.unwrap();
     assert_eq!(cluster.member_health().warnings, [""; 0]);
 }

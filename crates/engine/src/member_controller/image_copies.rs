@@ -4,6 +4,7 @@
 //! [`ImageCopies`] decides when a node fetches an image that none of its pods needs. The tasks of
 //! [`NodeImage`] do the work; the driver also runs one for each import, and before each pull.
 
+mod entry;
 mod task;
 
 use std::collections::BTreeMap;
@@ -19,7 +20,8 @@ use serde_json::json;
 
 use super::{Context, MemberController, Requeue, Step, member_names, trusted_nodes, workers};
 
-pub use self::task::{EntryWrite, ImageError, ImageSource, ImageTask, NodeImage, Resume};
+pub use self::entry::{ReconcileImage, RemoveImage, StoreAnswer, StoreCall};
+pub use self::task::{ImageError, ImageSource, ImageTask, NodeImage, Resume};
 
 /// The most images in the list, removed ones among them.
 const IMAGES_MAX: usize = 4_096;
@@ -54,7 +56,7 @@ pub enum Occasion {
 
 /// The result of [`compare_image`].
 #[derive(Debug, PartialEq, Eq)]
-pub enum ImageStep {
+pub(super) enum ImageStep {
     /// The list describes the node correctly.
     Nothing,
     /// Replaces the list's entry, or deletes it.
@@ -69,7 +71,7 @@ pub fn listed_image(view: &View, name: &str) -> Option<ClusterImage> {
 }
 
 /// Compares the image of a canonical name on a node with the list.
-pub fn compare_image(
+pub(super) fn compare_image(
     context: Context<'_>,
     (name, node): (&str, &str),
     local: Option<&LocalImage>,
@@ -173,7 +175,7 @@ pub fn compare_image(
 /// # Errors
 ///
 /// When the list is full.
-pub fn write_image(
+pub(crate) fn write_image(
     view: &View,
     name: &str,
     entry: Option<&ClusterImage>,

@@ -135,7 +135,8 @@ impl MemberRecord {
         (!removed).then(|| self.write(Precondition::At(key(self.id), before.revision())))
     }
 
-    /// Marks the member as removed, and its node for deletion. `None` as for [`Self::update`].
+    /// Marks the member as removed and its node for deletion, and revokes its admin token. `None`
+    /// as for [`Self::update`].
     pub fn remove(&self, view: &View) -> Option<Transaction> {
         let mut transaction = Self {
             wants: Wants::Removed,
@@ -145,6 +146,7 @@ impl MemberRecord {
         transaction
             .writes
             .push(crate::membership::removed_node::mark(&self.name));
+        crate::credentials::revoke_member(view, self.id, &mut transaction);
         Some(transaction)
     }
 

@@ -1,10 +1,12 @@
 //! Tests of the handler's decisions, against a member whose state stands still.
 
 use coracle_api::UserInfo;
+use coracle_raft::Membership;
 use coracle_store::{Store, StoreOptions, View};
 use serde_json::json;
 
 use super::*;
+use crate::credentials::{Holder, Keys, Trust};
 use crate::{ProposalOutcome, QuorumLoss, Readiness};
 
 const NAMESPACES: &str = "/api/v1/namespaces";
@@ -31,6 +33,46 @@ impl Published for Member {
     }
 }
 
+impl KeyHolder for Member {
+    type Keys = FirstKeys;
+
+    fn trust(&self) -> Arc<Trust<FirstKeys>> {
+        Arc::new(Trust::new(Arc::new(FirstKeys)))
+    }
+
+    fn raft_group(&self) -> Membership {
+        Membership::default()
+    }
+}
+
+/// The keys of a cluster that never replaces them.
+struct FirstKeys;
+
+impl Keys for FirstKeys {
+    type Replacement = u64;
+    type Error = &'static str;
+
+    fn generation(&self) -> u64 {
+        0
+    }
+
+    fn generation_of(replacement: &u64) -> u64 {
+        *replacement
+    }
+
+    fn admin_token(&self) -> &'static str {
+        "token"
+    }
+
+    fn ca_hash(&self) -> Option<String> {
+        None
+    }
+
+    fn replaced_by(&self, _: u64) -> Result<Self, &'static str> {
+        Err("these keys are never replaced")
+    }
+}
+
 fn loss() -> QuorumLoss {
     QuorumLoss::without(["b".to_owned()])
 }
@@ -49,13 +91,17 @@ fn create() -> Request {
 }
 
 fn start(member: &Member, request: Request) -> (RequestHandler, Step) {
+    start_for(member, request, Requester::Unconditional)
+}
+
+fn start_for(member: &Member, request: Request, requester: Requester) -> (RequestHandler, Step) {
     let server = (&Arc::new(ServerOptions::default()), &Heartbeats::default());
     RequestHandler::start(
         member,
         server,
         Now::default(),
         request,
-        None,
+        requester,
         Rng::seeded(1),
     )
 }
@@ -92,6 +138,34 @@ fn the_readiness_decides_which_requests_pass_the_read_barrier() {
     assert_eq!(waits(Readiness::Starting), [false, true, true, true, true]);
     assert_eq!(waits(Readiness::Current), [false, false, true, false, true]);
     assert_eq!(waits(Readiness::Alone), [false; 5]);
+}
+
+/// Whether the first transaction of a request fails after a revocation.
+fn is_guarded(member: &Member, requester: Requester) -> bool {
+    let (_, step) = start_for(member, create(), requester);
+    let Step::Wait(Wait::Submit { transaction, .. }) = step else {
+        panic!("the request submits nothing: {step:?}")
+    };
+    let guard = member.trust().no_newer_revocation();
+    transaction.preconditions.contains(&guard)
+}
+
+fn client(holder: Holder) -> Requester {
+    Requester::Client(Credential::new(&FirstKeys, holder))
+}
+
+#[test]
+fn only_the_write_of_a_client_with_a_credential_depends_on_the_revocations() {
+    assert!(is_guarded(&CURRENT, client(Holder::ServiceAccount)));
+    assert!(!is_guarded(&CURRENT, Requester::Unconditional));
+    assert!(!is_guarded(&CURRENT, Requester::Leader { term: 1 }));
+}
+
+#[test]
+fn a_write_with_a_credential_that_the_member_does_not_accept_is_not_submitted() {
+    let stranger = client(Holder::Administrator("unknown".into()));
+    let (_, step) = start_for(&CURRENT, create(), stranger);
+    assert_eq!(response(step).status, 401);
 }
 
 #[test]

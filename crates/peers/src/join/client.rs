@@ -6,8 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_credentials::identity::{Identity, certificate_in};
+use coracle_credentials::tls::ca_hash;
 use coracle_credentials::tls::{Authority, provider};
 use coracle_disk::{DataDirectory, Life};
+use coracle_engine::membership::join_token::JoinToken;
 use coracle_http::body::full;
 use coracle_http::client::send_once;
 use coracle_replica::member_file::MemberFile;
@@ -22,7 +24,6 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
-use super::token::{JoinToken, ca_hash};
 use super::{Admission, Application, Grant};
 use crate::credentials::member_key;
 use crate::presence;

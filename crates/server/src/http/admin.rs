@@ -6,7 +6,12 @@ use std::sync::Arc;
 use axum::body::Body;
 use bytes::Bytes;
 use coracle_api::{Reason, Status, UserInfo};
-use coracle_credentials::keyring::{Credential, changes};
+use coracle_credentials::identity::Identity;
+use coracle_credentials::keyring::Credential;
+use coracle_engine::credentials::{ReplaceKeys, RevokeUser};
+use coracle_engine::membership::role_change::{
+    ChangeRole, check_can_vote, current_member, no_such_member,
+};
 use coracle_engine::worker::secrets_of;
 use coracle_engine::{ClusterRecord, Input, MemberRecord, Wants};
 use coracle_peers::removal;
@@ -35,8 +40,6 @@ use crate::http::HttpServer;
 pub const MASTERS: &str = "system:masters";
 /// How long the name of an image or a user may be.
 const NAME_MAX: usize = 512;
-/// The attempts to change a member's record under concurrent writes.
-const CHANGE_TRIES: u32 = 5;
 /// For how many days a user's certificate is signed.
 const DAYS_DEFAULT: u64 = 365;
 const DAYS_MAX: u64 = 3650;
@@ -200,39 +203,10 @@ async fn change_member(
     named: MemberParameters,
     wants: Wants,
 ) -> Result<MemberRecord, Status> {
-    for _ in 0..CHANGE_TRIES {
-        let view = server.replica.view();
-        let record = named_member(&view, named)?;
-        if wants != Wants::Removed {
-            check_can_vote(&record)?;
-        } else if !MemberRecord::all(&view)
-            .iter()
-            .any(|other| other.id != record.id && other.wants.is_full())
-        {
-            return Err(Status::bad_request(
-                "the last member of a cluster cannot be removed; workers do not count",
-            ));
-        }
-        let gone = || Status::bad_request(format!("member {} was removed already", record.id.0));
-        let transaction = match wants {
-            Wants::Removed => removal::transaction(&view, &record),
-            _ => MemberRecord {
-                wants,
-                ..record.clone()
-            }
-            .update(&view),
-        };
-        let transaction = transaction.ok_or_else(gone)?;
-        if server.replica.propose(transaction).await?.is_ok() {
-            tracing::info!(member = record.id.0, ?wants, "a member's role is changed");
-            return Ok(record);
-        }
-    }
-    Err(Status::failure(
-        409,
-        Some(Reason::Conflict),
-        "other clients keep changing the member; try again",
-    ))
+    let member = named_id(named)?;
+    let earlier = server.replica.update(ChangeRole { member, wants }).await?;
+    tracing::info!(member = member.0, ?wants, "a member's role is changed");
+    Ok(earlier)
 }
 
 /// Stops this process once another member leads, so that the client gets its answer first.
@@ -302,22 +276,6 @@ fn order(server: &HttpServer, order: Order, member: &MemberRecord) -> Result<(),
         .map_err(|_| Status::bad_request("the program does not stop or start its members"))
 }
 
-fn stays(record: &MemberRecord) -> bool {
-    record.wants != Wants::Removed
-}
-
-fn check_can_vote(member: &MemberRecord) -> Result<(), Status> {
-    let message = format!(
-        "{} is a worker and cannot vote; remove it, and let it join without --worker",
-        member.name
-    );
-    member
-        .wants
-        .is_full()
-        .then_some(())
-        .ok_or_else(|| Status::bad_request(message))
-}
-
 /// Removes a member, and waits for the deletion of its node and its pods.
 pub(super) async fn remove_member(
     server: &HttpServer,
@@ -350,10 +308,11 @@ pub(super) async fn remove_member(
 }
 
 fn named_member(view: &View, named: MemberParameters) -> Result<MemberRecord, Status> {
-    let id = named.id.map(MemberId);
-    let member = id.and_then(|id| MemberRecord::find(view, id)).filter(stays);
-    member
-        .ok_or_else(|| Status::bad_request("there is no such member; `coracle members` lists them"))
+    current_member(view, named_id(named)?)
+}
+
+fn named_id(named: MemberParameters) -> Result<MemberId, Status> {
+    named.id.map(MemberId).ok_or_else(no_such_member)
 }
 
 /// Asks that the member of the query leads.
@@ -437,7 +396,8 @@ pub(super) async fn revoke_user(
     user: NameParameters,
 ) -> Result<(), Status> {
     let name = name(user)?;
-    changes::revoke_user(&server.replica, &name).await?;
+    let revocation = RevokeUser { user: name.clone() };
+    server.replica.update(revocation).await?;
     tracing::info!(
         user = name,
         by = client.name,
@@ -457,7 +417,8 @@ pub(super) async fn replace_keys(
             "the test suite has supplied this server's keys, so they cannot be replaced",
         ));
     }
-    changes::replace_keys(&server.replica, &server.api.keyring).await?;
+    let generate = Identity::next_keys;
+    server.api.update(ReplaceKeys { generate }).await?;
     tracing::warn!(user = client.name, "the cluster's keys are replaced");
     // The keys are replaced in any case, and the member's own task repeats a failed attempt.
     let _ = server.api.token_publisher(server.origin.id).publish().await;

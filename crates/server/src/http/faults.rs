@@ -7,7 +7,11 @@ use axum::body::Body;
 use bytes::Bytes;
 use coracle_api::{Reason, Revision, Status, StatusDetails};
 use coracle_apiserver::RequestInfo;
+use coracle_credentials::identity::Identity;
+use coracle_credentials::keyring::Trust;
+use coracle_engine::credentials::KeyHolder;
 use coracle_engine::{Published, QuorumLoss, Readiness, unavailable};
+use coracle_raft::Membership;
 use coracle_replica::replica::Replica;
 use coracle_store::View;
 use futures_util::stream::{
@@ -19,6 +23,7 @@ use serde_json::json;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use crate::api_server::ApiServer;
 use crate::fault::injector::{Exchange, Hold, Injector, Rule};
 use crate::fault::{Effect, Fault, Subject, without_group};
 
@@ -98,19 +103,34 @@ pub(super) fn refusal(code: u16) -> Status {
 }
 
 /// A member that has seen nothing after this view.
-pub(super) struct Behind(pub(super) View);
+pub(super) struct Behind<'a> {
+    pub(super) member: &'a ApiServer,
+    pub(super) view: View,
+}
 
-impl Published for Behind {
+impl KeyHolder for Behind<'_> {
+    type Keys = Identity;
+
+    fn trust(&self) -> Arc<Trust> {
+        self.member.trust()
+    }
+
+    fn raft_group(&self) -> Membership {
+        self.member.raft_group()
+    }
+}
+
+impl Published for Behind<'_> {
     fn readiness(&self) -> Readiness {
         Readiness::Current
     }
 
     fn view(&self) -> View {
-        self.0.clone()
+        self.view.clone()
     }
 
     fn last_view(&self) -> View {
-        self.0.clone()
+        self.view.clone()
     }
 
     fn quorum_loss(&self) -> Option<QuorumLoss> {

@@ -177,7 +177,7 @@ async fn connection(
                 user,
                 expires: coracle_credentials::tls::end_of(certificate)?,
             },
-            Credential::new(&identity, holder),
+            Credential::new(&*identity, holder),
         ))
     });
     let movement = Arc::new(Movement::default());

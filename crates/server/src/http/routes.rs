@@ -357,7 +357,8 @@ impl<'a> Incoming<'a> {
             RouteId::GetSettings => reply(GetSettings, &server.replica.view().settings()),
             RouteId::ChangeSettings => {
                 // The change is merged into the stored settings as JSON.
-                let settings = coracle_replica::settings::change(&server.replica, &bytes).await?;
+                let change = coracle_engine::settings::ChangeSettings::parse(&bytes)?;
+                let settings = server.replica.update(change).await?;
                 reply(ChangeSettings, &settings)
             }
             RouteId::SaveSnapshot => {

@@ -7,7 +7,7 @@ use coracle_api::{Method, Request, Status, UserInfo};
 use coracle_apiserver::RequestInfo;
 use coracle_credentials::keyring::Credential;
 use coracle_disk::BackupSource;
-use coracle_engine::Answer;
+use coracle_engine::{Answer, Requester};
 use coracle_network::services::OpenPorts;
 use coracle_node_driver::images::Images;
 use coracle_node_driver::logs::LogStore;
@@ -216,9 +216,10 @@ impl Interception {
                     "`{}` gets the older state",
                     self.subject
                 )));
-                server
-                    .api
-                    .answer_from(&Behind(view), request, None, turn)
+                let member = &*server.api;
+                let behind = Behind { member, view };
+                member
+                    .answer_from(&behind, request, Requester::Unconditional, turn)
                     .await
             }
             _ => server.api.answer(request, turn).await,

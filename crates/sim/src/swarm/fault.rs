@@ -7,8 +7,8 @@ use crate::{Class, MemberId, Side, Wants};
 
 /// How many members a run has at most, those that went among them, and how many are left when
 /// others go.
-const MEMBERS_MAX: usize = 7;
-const MEMBERS_MIN: usize = 3;
+pub(super) const MEMBERS_MAX: usize = 7;
+pub(super) const MEMBERS_MIN: usize = 3;
 /// How many events a crash waits for a write at most.
 const WRITE_WAIT_EVENTS: u64 = 300;
 
@@ -148,6 +148,7 @@ impl Fault {
                 let time = run.up_to(Duration::from_secs(5));
                 run.c.slow_disk(member, run.plan.slow_factor, time);
             }),
+            Self::Join if run.plan.admin_every.is_some() => run.join_with_token(),
             Self::Join => run.join(),
             Self::Remove => run.remove(),
             Self::KillNode => run.kill_node(),
@@ -362,7 +363,8 @@ impl Run<'_> {
         let mut left = newest
             .map(|status| status.membership.members())
             .unwrap_or_default();
-        left.retain(|id| !self.removed.contains(id));
+        // After an interrupted join, the group has a learner whose process has not started.
+        left.retain(|id| !self.removed.contains(id) && self.c.member_ids().contains(id));
         if left.len() <= MEMBERS_MIN {
             return false;
         }

@@ -117,6 +117,7 @@ impl Run<'_> {
             self.c.set_wall_clock(self.plan.jump_max);
         }
         self.c.run_for(REQUEST_MAX);
+        self.finish_joins();
         self.repeat_what_was_asked();
         self.c.run_until_members_agree();
         let members: Vec<MemberId> = self

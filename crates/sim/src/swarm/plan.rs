@@ -44,6 +44,8 @@ pub struct Plan {
     pub trace_lines: usize,
     /// The deliberate fault of the driver; none by default.
     pub mutation: Option<Mutation>,
+    /// The mean interval between bursts of administrative operations, if the run has any.
+    pub(super) admin_every: Option<Duration>,
     pub(super) registers: u64,
     /// How many operations read, and how many delete; the others write. In thousandths.
     pub(super) reads: u64,
@@ -101,6 +103,7 @@ impl Plan {
             refusals: [0, 0, 50, 300][rng.below(4) as usize],
             webhook_takes: micros(rng, 0, 200_000),
             storage: StoragePlan::drawn(seed),
+            admin_every: super::admin::drawn_interval(seed),
             ..plan
         }
     }
@@ -133,6 +136,7 @@ impl Plan {
             work_every: micros(rng, 2_000_000, 8_000_000),
             trace_lines: crate::trace::LINES,
             mutation: None,
+            admin_every: None,
             registers: 8 + rng.below(8),
             reads: 200 + rng.below(500),
             deletions: rng.below(100),
@@ -171,6 +175,7 @@ impl Plan {
     pub fn against(mutation: Mutation, seed: u64) -> Self {
         let mut plan = Self {
             mutation: Some(mutation),
+            admin_every: super::admin::interval_against(mutation),
             ..Self::basic(seed)
         };
         // Most mutations concern replication, which a single member lacks.
@@ -299,6 +304,9 @@ impl fmt::Display for Plan {
             "  those that crash after {crash:?}, those that flap after {flap:?} and listen after {listens:?}"
         )?;
         writeln!(f, "  rolled with at least {} ready seconds", self.min_ready)?;
+        if let Some(interval) = self.admin_every {
+            writeln!(f, "  administered every {interval:?}")?;
+        }
         if !self.workloads.is_empty() {
             let objects: Vec<&str> = self
                 .workloads

@@ -12,6 +12,7 @@ use coracle_raft::{MemberId, PersistId, ReadId};
 use coracle_store::{Store, View};
 
 use super::controller::Controllers;
+use super::keyring::{ClusterKeys, Keyring};
 use super::mutant::half;
 use super::request::{Flow, Origin, Proposer};
 use super::{Event, Settings, World};
@@ -29,6 +30,7 @@ pub(crate) struct Member {
     /// When its brain has something to do, as it said after its last step.
     wakeup: Option<Instant>,
     pub(super) disk: Disk,
+    pub(super) keyring: Keyring,
     pub(super) rng: Rng,
     /// The voters of its group at the beginning; none for one that joins.
     voters: Vec<MemberId>,
@@ -66,7 +68,7 @@ pub(crate) struct Member {
     order: InboxOrder,
     /// The view that it publishes until it serves.
     empty: View,
-    mutation: Option<Mutation>,
+    pub(super) mutation: Option<Mutation>,
 }
 
 impl Published for Member {
@@ -104,6 +106,7 @@ impl Member {
             plane: None,
             wakeup: None,
             disk: Disk::new(settings.disk, settings.mutation),
+            keyring: Keyring::new(id, ClusterKeys::default()),
             rng,
             voters,
             proposals: BTreeMap::new(),
@@ -282,6 +285,7 @@ impl World {
         member.proposals.clear();
         member.reads.clear();
         member.held.clear();
+        member.keyring.crash();
         member.durable = PersistId(0);
         member.paused = None;
         let backlog: Vec<Event> = member
@@ -398,6 +402,7 @@ impl World {
             || self.settings.mutation == Some(Mutation::ServedTooEarly);
         let lead_changed = led != plane.is_leading();
         *wakeup = plane.next_wakeup();
+        self.follow_keys(m);
         for output in outputs {
             self.carry_out(m, output);
         }

@@ -2,9 +2,14 @@
 
 use std::time::Duration;
 
-use coracle_engine::PeerMessage;
+use coracle_api::GroupResource;
+use coracle_api::cluster::settings::SETTINGS;
+use coracle_api::resources::{CONFIG_MAPS, SECRETS};
+use coracle_engine::{CLUSTERS, MEMBERS, PeerMessage};
 use coracle_runtime::RuntimeEvent;
-use coracle_store::{Applied, Entry, Refused, Store, StoreOptions, Transaction, View, Write};
+use coracle_store::{
+    Applied, Entry, Precondition, Refused, Store, StoreOptions, Transaction, View, Write,
+};
 
 use super::{Event, World};
 use crate::Mutation;
@@ -89,6 +94,30 @@ impl World {
         if to != from {
             self.schedule(Duration::ZERO, Event::Peer { from, to, bytes });
         }
+    }
+
+    /// Drops a part of a transaction on its way to the control plane.
+    pub(super) fn damage(&self, transaction: &mut Transaction) {
+        let writes = |resource: GroupResource| {
+            let mut writes = transaction.writes.iter();
+            writes.any(|write| write.key().resource == resource)
+        };
+        let is_join = || writes(MEMBERS) && writes(SECRETS);
+        let unchecked = match self.settings.mutation {
+            Some(Mutation::RevocationUnchecked) if writes(CONFIG_MAPS) => vec![CLUSTERS],
+            Some(Mutation::BlindRevocation) if writes(CLUSTERS) => vec![CLUSTERS],
+            Some(Mutation::BlindSettings) => vec![SETTINGS],
+            Some(Mutation::BlindJoin) if is_join() => vec![CLUSTERS, SECRETS],
+            Some(Mutation::TokenNotSpent) if is_join() => {
+                let writes = &mut transaction.writes;
+                return writes.retain(|write| write.key().resource != SECRETS);
+            }
+            _ => return,
+        };
+        transaction.preconditions.retain(|precondition| {
+            let (Precondition::Absent(key) | Precondition::At(key, _)) = precondition;
+            !unchecked.contains(&key.resource)
+        });
     }
 
     /// A false `Listening` event for a container that has just started.

@@ -42,18 +42,27 @@ pub(crate) struct Flow {
     origin: Origin,
     /// The member that it is made to.
     member: usize,
-    term: Option<u64>,
+    requester: coracle_engine::Requester,
     request: Request,
 }
 
 impl Flow {
     pub(crate) fn new(origin: Origin, term: Option<u64>, request: Request) -> Self {
+        let requester = match term {
+            Some(term) => coracle_engine::Requester::Leader { term },
+            None => coracle_engine::Requester::Unconditional,
+        };
         Self {
             origin,
             member: 0,
-            term,
+            requester,
             request,
         }
+    }
+
+    /// The same on behalf of another requester.
+    pub(super) fn by(self, requester: coracle_engine::Requester) -> Self {
+        Self { requester, ..self }
     }
 
     /// The same to a member.
@@ -123,14 +132,20 @@ impl World {
         }
         let Flow {
             origin,
-            term,
+            requester,
             request,
             ..
         } = flow;
         let rng = self.rng.fork();
         let server = (&self.options, &Heartbeats::default());
-        let (handler, step) =
-            RequestHandler::start(&self.members[member], server, self.now, request, term, rng);
+        let (handler, step) = RequestHandler::start(
+            &self.members[member],
+            server,
+            self.now,
+            request,
+            requester,
+            rng,
+        );
         let id = self.add_flow(member, Waiter::Request(origin, Box::new(handler)));
         self.take_step(id, member, step);
     }
@@ -249,7 +264,8 @@ impl World {
         }
     }
 
-    fn submit(&mut self, member: usize, from: Proposer, transaction: Transaction) {
+    fn submit(&mut self, member: usize, from: Proposer, mut transaction: Transaction) {
+        self.damage(&mut transaction);
         let proposal = self.members[member].propose(from);
         if matches!(
             self.flows[&from.0].waiter,

@@ -1,5 +1,5 @@
-//! The work of a node on one image: it compares its store with the cluster's list, fetches a copy
-//! from another node, or marks the image as removed.
+//! The work of a node on one image: it compares its store with the cluster's list, and fetches a
+//! copy from another node.
 //!
 //! Each [`ImageTask`] asks the driver for one piece of IO, and holds the step that takes the
 //! result. The driver holds a lock for the image's name until the task is done.
@@ -7,24 +7,18 @@
 use std::collections::VecDeque;
 use std::fmt;
 
-use coracle_api::cluster::images::{ClusterImage, ImageCopy, ImageVersion};
-use coracle_store::{Transaction, View};
+use coracle_api::cluster::images::{ClusterImage, ImageVersion};
+use coracle_store::View;
 
-use super::{ImageCall, ImageStep, LocalImage, Occasion, compare_image, listed_image, write_image};
+use super::{ImageCall, LocalImage, Occasion, ReconcileImage, listed_image};
 use crate::member_controller::{Context, ready_nodes};
-
-/// How often a node compares one image while other nodes write its entry.
-const ROUNDS_MAX: u32 = 32;
 
 /// Why a task failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ImageError {
-    /// The driver's IO failed, or the list is full.
+    /// The driver's IO failed, or the entry cannot be written.
     #[error("{0}")]
     Failed(String),
-    /// Every attempt to write the entry met a newer one.
-    #[error("other nodes keep changing the image's entry")]
-    Contended,
     /// The node's Docker Engine cannot run a container image of this architecture.
     #[error("the imported image is for another architecture: {0}")]
     OtherArchitecture(String),
@@ -62,15 +56,6 @@ impl fmt::Display for ImageSource {
     }
 }
 
-/// A change of an image's entry in the list.
-#[derive(Debug)]
-pub struct EntryWrite {
-    /// What a full member proposes.
-    pub transaction: Transaction,
-    /// The node's own copy in the new entry. A worker may change nothing else, so it sends this.
-    pub own_copy: Option<ImageCopy>,
-}
-
 /// The next IO of a task that ends with a `T`.
 #[derive(Debug)]
 pub enum ImageTask<T> {
@@ -80,12 +65,8 @@ pub enum ImageTask<T> {
     Find(Resume<Option<LocalImage>, T>),
     /// Check the node's copy. Answer with a failure if it is damaged.
     Verify(Resume<(), T>),
-    /// Remove the image that the last `Find` returned.
-    Remove(Resume<(), T>),
-    /// Wait until the member's view has every acknowledged write.
-    CatchUp(Resume<(), T>),
-    /// Write the entry. Answer `false` if it has changed since the view.
-    Write(Box<EntryWrite>, Resume<bool, T>),
+    /// Run this update, and answer with its output.
+    Reconcile(Box<ReconcileImage>, Resume<Option<LocalImage>, T>),
     /// Wait until the node may fetch this version, and answer whether [`ImageSource::Backup`] has
     /// it.
     BeginFetch(Box<ImageVersion>, Resume<bool, T>),
@@ -137,19 +118,23 @@ pub struct NodeImage {
 }
 
 impl NodeImage {
-    /// Brings the list and the node's store in line, and ends with the node's image.
-    pub fn compare(self, occasion: Occasion) -> ImageTask<Option<LocalImage>> {
-        Comparison::start(self, occasion, |_, local| ImageTask::Done(local))
+    fn reconcile<T>(
+        &self,
+        occasion: Occasion,
+        then: Resume<Option<LocalImage>, T>,
+    ) -> ImageTask<T> {
+        let update = ReconcileImage::new(&self.name, &self.node, occasion);
+        ImageTask::Reconcile(Box::new(update), then)
     }
 
     /// Does what [`super::ImageCopies`] has asked for: compares, and then fetches the image if the
     /// node should keep a copy or its copy is damaged.
     pub fn maintain(self, call: &ImageCall) -> ImageTask<()> {
         let should_keep = call.fetch;
-        Comparison::start(self.clone(), Occasion::Watch, move |context, local| {
-            let (local, entry) = match (local, listed_image(context.view, &self.name)) {
-                (Ok(local), Some(entry)) => (local, entry),
-                (local, _) => return ImageTask::Done(local.map(drop)),
+        let image = self.clone();
+        let reconciled = Resume::on_success(move |context, local: Option<LocalImage>| {
+            let Some(entry) = listed_image(context.view, &self.name) else {
+                return ImageTask::Done(Ok(()));
             };
             ImageTask::Verify(Resume::new(move |context, verified| {
                 let is_missing = should_keep && self.lacks(&entry, local.as_ref());
@@ -159,7 +144,8 @@ impl NodeImage {
                     ImageTask::Done(Ok(()))
                 }
             }))
-        })
+        });
+        image.reconcile(Occasion::Watch, reconciled)
     }
 
     fn lacks(&self, entry: &ClusterImage, local: Option<&LocalImage>) -> bool {
@@ -204,118 +190,6 @@ impl NodeImage {
         });
         ImageTask::BeginFetch(Box::new(version), begin)
     }
-
-    /// Marks the image as removed, so that each node removes its copy. Ends with whether the image
-    /// was listed.
-    pub fn mark_removed(self) -> ImageTask<bool> {
-        self.mark_removed_within(ROUNDS_MAX)
-    }
-
-    fn mark_removed_within(self, rounds: u32) -> ImageTask<bool> {
-        if rounds == 0 {
-            return ImageTask::Done(Err(ImageError::Contended));
-        }
-        ImageTask::CatchUp(Resume::on_success(move |context, ()| {
-            let Some(entry) = listed_image(context.view, &self.name) else {
-                return ImageTask::Done(Ok(false));
-            };
-            let removed = ClusterImage {
-                is_removed: true,
-                since: context.now.wall,
-                ..entry
-            };
-            let write = match self.write(context.view, Some(&removed)) {
-                Ok(write) => write,
-                Err(error) => return ImageTask::Done(Err(error)),
-            };
-            let written = Resume::on_success(move |_, is_written| {
-                if is_written {
-                    ImageTask::Done(Ok(true))
-                } else {
-                    self.mark_removed_within(rounds - 1)
-                }
-            });
-            ImageTask::Write(write, written)
-        }))
-    }
-
-    fn write(
-        &self,
-        view: &View,
-        entry: Option<&ClusterImage>,
-    ) -> Result<Box<EntryWrite>, ImageError> {
-        Ok(Box::new(EntryWrite {
-            transaction: write_image(view, &self.name, entry).map_err(ImageError::Failed)?,
-            own_copy: entry.and_then(|entry| entry.copies.get(&self.node).cloned()),
-        }))
-    }
-}
-
-/// Carries out [`compare_image`] until it finds no difference.
-struct Comparison<T> {
-    image: NodeImage,
-    occasion: Occasion,
-    /// The finished rounds. Each of them ended with a read barrier.
-    rounds: u32,
-    then: Then<Compared, T>,
-}
-
-type Compared = Result<Option<LocalImage>, ImageError>;
-
-impl<T: 'static> Comparison<T> {
-    fn start(
-        image: NodeImage,
-        occasion: Occasion,
-        then: impl FnOnce(Context<'_>, Compared) -> ImageTask<T> + Send + 'static,
-    ) -> ImageTask<T> {
-        let comparison = Self {
-            image,
-            occasion,
-            rounds: 0,
-            then: Box::new(then),
-        };
-        ImageTask::Find(comparison.resume(Self::decide))
-    }
-
-    fn decide(self, context: Context<'_>, local: Option<LocalImage>) -> ImageTask<T> {
-        let NodeImage { name, node } = &self.image;
-        match compare_image(context, (name, node), local.as_ref(), self.occasion) {
-            ImageStep::Nothing => (self.then)(context, Ok(local)),
-            // A member that has just started sees an old list.
-            _ if self.rounds == 0 => self.end_round(),
-            ImageStep::Remove => ImageTask::Remove(self.resume(|this, _, ()| this.end_round())),
-            ImageStep::Write(entry) => match self.image.write(context.view, entry.as_deref()) {
-                Ok(write) => ImageTask::Write(write, self.resume(Self::written)),
-                Err(error) => (self.then)(context, Err(error)),
-            },
-        }
-    }
-
-    fn written(mut self, _: Context<'_>, is_written: bool) -> ImageTask<T> {
-        // The list has the import or the fetch now. Repeating it would undo a later change.
-        if is_written {
-            self.occasion = Occasion::Watch;
-        }
-        self.end_round()
-    }
-
-    fn end_round(self) -> ImageTask<T> {
-        ImageTask::CatchUp(self.resume(|mut this, context, ()| {
-            this.rounds += 1;
-            if this.rounds == ROUNDS_MAX {
-                return (this.then)(context, Err(ImageError::Contended));
-            }
-            ImageTask::Find(this.resume(Self::decide))
-        }))
-    }
-
-    /// A step that a failure of the IO skips, by ending the comparison.
-    fn resume<A: 'static>(self, step: fn(Self, Context<'_>, A) -> ImageTask<T>) -> Resume<A, T> {
-        Resume::new(move |context, answer| match answer {
-            Ok(answer) => step(self, context, answer),
-            Err(why) => (self.then)(context, Err(ImageError::Failed(why))),
-        })
-    }
 }
 
 /// Tries one source after the other.
@@ -355,12 +229,13 @@ impl Fetch {
 
     fn list_copy(self) -> ImageTask<()> {
         let name = self.image.name.clone();
-        Comparison::start(self.image, Occasion::Fetch, move |_, listed| {
+        let listed = Resume::new(move |_, listed| {
             // The node has the image, which is all that a waiting pod needs.
             if let Err(why) = listed {
                 tracing::info!(image = name, %why, "the node's copy of an image is not listed yet");
             }
             ImageTask::Done(Ok(()))
-        })
+        });
+        self.image.reconcile(Occasion::Fetch, listed)
     }
 }

@@ -4,10 +4,11 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+use coracle_api::Status;
 use coracle_api::cluster::images::ClusterImage;
 use coracle_engine::member_controller::{
     Context, ImageCall, ImageCopies, ImageError, ImageSource, ImageTask, Input, LocalImage,
-    NodeImage, Occasion, Resume,
+    NodeImage, Occasion, ReconcileImage, RemoveImage, Resume, StoreAnswer, StoreCall,
 };
 
 use super::IoError;
@@ -82,8 +83,8 @@ impl World {
 
     fn list_import(&mut self, process: Process, image: NodeImage) {
         let name = image.name.clone();
-        let task = image.compare(Occasion::Import);
-        self.run_image_task(process, name.clone(), task, move |world, listed| {
+        let update = ReconcileImage::new(&name, &image.node, Occasion::Import);
+        self.reconcile_image(process, name.clone(), update, move |world, listed| {
             world.totals.add(Class::Imports, u64::from(listed.is_ok()));
             let key = ClusterImage::key(&name);
             world.unlock_image(process, name);
@@ -97,8 +98,8 @@ impl World {
         self.storage.image_versions.removal_requested(&name);
         self.lock_image(process, name, move |world, image| {
             let name = image.name.clone();
-            let task = image.mark_removed();
-            world.run_image_task(process, name.clone(), task, move |world, was_listed| {
+            let removal = RemoveImage { name: image.name };
+            world.update(process, removal, move |world, was_listed| {
                 if let Ok(was_listed) = was_listed {
                     world
                         .totals
@@ -175,6 +176,41 @@ impl World {
         driver.run(self, task);
     }
 
+    fn reconcile_image(
+        &mut self,
+        process: Process,
+        name: String,
+        update: ReconcileImage,
+        then: impl FnOnce(&mut Self, Result<Option<LocalImage>, Status>) + Send + 'static,
+    ) {
+        let m = process.member;
+        let io = move |world: &mut Self, call: StoreCall, reply: Callback<_>| {
+            let label = format!("does {call:?} for {name}");
+            let name = name.clone();
+            let operation = move |world: &mut Self| match call {
+                StoreCall::Find => Ok(StoreAnswer::Found(world.find_image(m, &name))),
+                StoreCall::Remove(_) => {
+                    world.directory_of(m).images.remove(&name);
+                    world.check_storage();
+                    Ok(StoreAnswer::Removed)
+                }
+                StoreCall::Report(_) => panic!("only full members have image stores here"),
+            };
+            world.disk_io(process, label, operation, |world, answer| {
+                reply.run(world, answer.map_err(Status::internal));
+            });
+        };
+        self.update_with_io(process, update, io, then);
+    }
+
+    fn find_image(&mut self, m: usize, name: &str) -> Option<LocalImage> {
+        let stored = self.directory_of(m).images.get(name)?;
+        Some(LocalImage {
+            version: stored.version.clone(),
+            is_pulled: false,
+        })
+    }
+
     fn store_image(&mut self, m: usize, name: &str, contents: Vec<u64>) {
         let image = StoredImage {
             is_synced: !self.is_wrong(Mutation::ImageNotSynced),
@@ -207,11 +243,7 @@ impl<T: 'static> Driver<T> {
         match task {
             ImageTask::Done(result) => self.then.run(world, result),
             ImageTask::Find(resume) => self.disk_io(world, "finds", resume, move |world, name| {
-                let stored = world.directory_of(m).images.get(name);
-                Ok(stored.map(|image| LocalImage {
-                    version: image.version.clone(),
-                    is_pulled: false,
-                }))
+                Ok(world.find_image(m, name))
             }),
             ImageTask::Verify(resume) => {
                 self.disk_io(world, "verifies", resume, move |world, name| {
@@ -221,20 +253,9 @@ impl<T: 'static> Driver<T> {
                     }
                 });
             }
-            ImageTask::Remove(resume) => {
-                self.disk_io(world, "removes", resume, move |world, name| {
-                    world.directory_of(m).images.remove(name);
-                    world.check_storage();
-                    Ok(())
-                });
-            }
-            ImageTask::CatchUp(resume) => world.catch_up(process, |world, passed| {
-                self.resume(world, resume, passed.map_err(|status| status.message));
-            }),
-            ImageTask::Write(write, resume) => {
-                world.propose(process, write.transaction, |world, proposed| {
-                    let is_written = proposed.map(|applied| applied.is_ok());
-                    self.resume(world, resume, is_written.map_err(|status| status.message));
+            ImageTask::Reconcile(update, resume) => {
+                world.reconcile_image(process, self.name.clone(), *update, |world, local| {
+                    self.resume(world, resume, local.map_err(|status| status.message));
                 });
             }
             ImageTask::BeginFetch(version, resume) => {

@@ -1,0 +1,51 @@
+//! The objects that hold keys, revocations and admin tokens in the replicated state.
+
+use coracle_api::{Attributes, ObjectKey, canonical_json};
+use coracle_raft::MemberId;
+use coracle_store::{Precondition, View, Write};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::json;
+
+use crate::CLUSTERS;
+
+/// The name of the object with the newest keys. It is absent until the first replacement.
+pub(super) const KEYS: &str = "keys";
+/// The name of the object with the revocations. It is absent until the first one.
+pub(super) const REVOCATIONS: &str = "revocations";
+
+/// The name of the object with a member's admin token.
+pub(super) fn admin_token(member: MemberId) -> String {
+    format!("administrator-{}", member.0)
+}
+
+pub(super) fn key(name: &str) -> ObjectKey {
+    ObjectKey::new(CLUSTERS, "", name)
+}
+
+/// The precondition that an object is still as the view has it.
+pub(super) fn unchanged(view: &View, name: &str) -> Precondition {
+    match view.object(&key(name)) {
+        Some(object) => Precondition::At(key(name), object.revision()),
+        None => Precondition::Absent(key(name)),
+    }
+}
+
+/// The contents of an object, or `None` if it is absent.
+pub(super) fn read<T: DeserializeOwned>(
+    view: &View,
+    name: &str,
+) -> Result<Option<T>, serde_json::Error> {
+    view.object(&key(name))
+        .map(|object| serde_json::from_value(object.value(None)["spec"].take()))
+        .transpose()
+}
+
+pub(super) fn put(name: &str, spec: &impl Serialize) -> Write {
+    let body = json!({"metadata": {"name": name}, "spec": spec});
+    Write::Put {
+        key: key(name),
+        body: canonical_json(&body).into(),
+        attributes: Attributes::new(),
+    }
+}

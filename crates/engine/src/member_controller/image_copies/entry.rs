@@ -1,0 +1,194 @@
+//! The updates of an entry in the cluster's list of imported images.
+//!
+//! The driver holds the lock of the image's name while it runs one, so that no import or fetch
+//! changes the node's store in between.
+
+use std::convert::Infallible;
+
+use coracle_api::cluster::images::{ClusterImage, ImageCopy, ImageVersion};
+use coracle_api::{Reason, Status};
+
+use super::{ImageStep, LocalImage, Occasion, compare_image, listed_image, write_image};
+use crate::member_controller::Context;
+use crate::update::{Attempt, Backoff, Decision, Policy, ReadBarrier, Submission, Update};
+
+/// The comparisons for one image while other nodes write its entry.
+const ATTEMPTS: u32 = 32;
+
+/// Brings the list and a node's store in line for one image, and returns the node's image.
+#[derive(Debug)]
+pub struct ReconcileImage {
+    name: String,
+    node: String,
+    occasion: Occasion,
+    is_worker: bool,
+    /// The answer to the last call, until the next decision has used it.
+    answer: Option<StoreAnswer>,
+}
+
+/// The IO of [`ReconcileImage`], always about its image.
+#[derive(Debug)]
+pub enum StoreCall {
+    /// Look the image up in the node's store, and answer with [`StoreAnswer::Found`].
+    Find,
+    /// Remove the node's copy, which has this version. Answer with [`StoreAnswer::Removed`].
+    Remove(ImageVersion),
+    /// Send [`crate::worker::Call::ImageCopy`] to a full member, because a worker cannot propose.
+    /// Answer with [`StoreAnswer::Reported`].
+    Report(Option<ImageCopy>),
+}
+
+/// The result of a [`StoreCall`].
+#[derive(Debug)]
+pub enum StoreAnswer {
+    /// The node's image, if it has one.
+    Found(Option<LocalImage>),
+    /// The node no longer has the image.
+    Removed,
+    /// The full member's answer.
+    Reported {
+        /// False if another node changed the entry first.
+        is_recorded: bool,
+    },
+}
+
+impl ReconcileImage {
+    /// The update for a canonical name on the node of a full member.
+    pub fn new(name: &str, node: &str, occasion: Occasion) -> Self {
+        Self {
+            name: name.to_owned(),
+            node: node.to_owned(),
+            occasion,
+            is_worker: false,
+            answer: None,
+        }
+    }
+
+    /// The same on a worker, which reports its copy instead of writing the entry.
+    #[must_use]
+    pub fn on_worker(self) -> Self {
+        Self {
+            is_worker: true,
+            ..self
+        }
+    }
+
+    /// An import or a fetch counts only for the first write. Otherwise every further comparison
+    /// would list the image as new again.
+    fn recorded(&mut self) {
+        self.occasion = Occasion::Watch;
+    }
+}
+
+impl<M> Update<M> for ReconcileImage {
+    type Output = Option<LocalImage>;
+    type Call = StoreCall;
+    type Answer = StoreAnswer;
+
+    // Most comparisons find no difference, and then need no barrier.
+    const POLICY: Policy = Policy {
+        attempts: ATTEMPTS,
+        barrier: ReadBarrier::Retries,
+        submission: Submission::AcrossLeaders,
+        backoff: Backoff::None,
+    };
+
+    fn decide(
+        &mut self,
+        attempt: Attempt<'_, M>,
+    ) -> Result<Decision<Option<LocalImage>, StoreCall>, Status> {
+        let local = match self.answer.take() {
+            None => return Ok(Decision::Call(StoreCall::Find)),
+            Some(StoreAnswer::Found(local)) => local,
+            Some(StoreAnswer::Removed | StoreAnswer::Reported { .. }) => {
+                return Ok(Decision::CatchUp);
+            }
+        };
+        let context = Context {
+            view: attempt.view,
+            now: attempt.now,
+            leads: false,
+        };
+        let image = (self.name.as_str(), self.node.as_str());
+        let step = compare_image(context, image, local.as_ref(), self.occasion);
+        Ok(match step {
+            ImageStep::Nothing => Decision::Done(local),
+            // A member that has just started sees an old list.
+            _ if !attempt.is_current => Decision::CatchUp,
+            ImageStep::Remove => match local {
+                Some(local) => Decision::Call(StoreCall::Remove(local.version)),
+                None => Decision::Done(None),
+            },
+            ImageStep::Write(entry) if self.is_worker => {
+                let copy = entry.and_then(|mut entry| entry.copies.remove(&self.node));
+                Decision::Call(StoreCall::Report(copy))
+            }
+            ImageStep::Write(entry) => {
+                let transaction = write_image(attempt.view, &self.name, entry.as_deref());
+                Decision::Prepare(transaction.map_err(conflict)?)
+            }
+        })
+    }
+
+    fn contended() -> Status {
+        contended()
+    }
+
+    fn prepared(&mut self) {
+        self.recorded();
+    }
+
+    fn answered(&mut self, answer: StoreAnswer) {
+        if matches!(answer, StoreAnswer::Reported { is_recorded: true }) {
+            self.recorded();
+        }
+        self.answer = Some(answer);
+    }
+}
+
+/// Marks an image as removed, so that each node removes its copy. Returns whether it was listed.
+#[derive(Debug)]
+pub struct RemoveImage {
+    /// The image's canonical name.
+    pub name: String,
+}
+
+impl<M> Update<M> for RemoveImage {
+    type Output = bool;
+    type Call = Infallible;
+    type Answer = Infallible;
+
+    const POLICY: Policy = Policy {
+        attempts: ATTEMPTS,
+        barrier: ReadBarrier::Always,
+        submission: Submission::AcrossLeaders,
+        backoff: Backoff::None,
+    };
+
+    fn decide(&mut self, attempt: Attempt<'_, M>) -> Result<Decision<bool, Infallible>, Status> {
+        let Some(entry) = listed_image(attempt.view, &self.name) else {
+            return Ok(Decision::Done(false));
+        };
+        let removed = ClusterImage {
+            is_removed: true,
+            since: attempt.now.wall,
+            ..entry
+        };
+        Ok(Decision::Commit {
+            transaction: write_image(attempt.view, &self.name, Some(&removed)).map_err(conflict)?,
+            output: true,
+        })
+    }
+
+    fn contended() -> Status {
+        contended()
+    }
+}
+
+fn contended() -> Status {
+    conflict("other nodes keep changing the image's entry")
+}
+
+fn conflict(message: impl Into<String>) -> Status {
+    Status::failure(409, Some(Reason::Conflict), message)
+}

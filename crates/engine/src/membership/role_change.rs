@@ -1,0 +1,106 @@
+//! The promotion and the removal of a member. Both only change the member list, and the leader
+//! then changes the Raft group to match.
+
+use std::convert::Infallible;
+
+use coracle_api::{Reason, Status};
+use coracle_raft::MemberId;
+use coracle_store::View;
+
+use crate::update::{Attempt, Backoff, Decision, Policy, ReadBarrier, Submission, Update};
+use crate::{MemberRecord, Wants};
+
+/// The attempts to change a member's record under concurrent writes.
+const ATTEMPTS: u32 = 5;
+
+/// Changes a member's desired role, and returns its earlier record.
+#[derive(Debug)]
+pub struct ChangeRole {
+    /// The member to change.
+    pub member: MemberId,
+    /// [`Wants::Voter`] to promote it, or [`Wants::Removed`] to remove it.
+    pub wants: Wants,
+}
+
+impl<M> Update<M> for ChangeRole {
+    type Output = MemberRecord;
+    type Call = Infallible;
+    type Answer = Infallible;
+
+    const POLICY: Policy = Policy {
+        attempts: ATTEMPTS,
+        barrier: ReadBarrier::OnDemand,
+        submission: Submission::Once,
+        backoff: Backoff::None,
+    };
+
+    fn decide(
+        &mut self,
+        attempt: Attempt<'_, M>,
+    ) -> Result<Decision<MemberRecord, Infallible>, Status> {
+        let view = attempt.view;
+        let record = current_member(view, self.member)?;
+        let transaction = if self.wants == Wants::Removed {
+            check_is_not_last(view, &record)?;
+            record.remove(view)
+        } else {
+            check_can_vote(&record)?;
+            let changed = MemberRecord {
+                wants: self.wants,
+                ..record.clone()
+            };
+            changed.update(view)
+        };
+        Ok(Decision::Commit {
+            transaction: transaction.ok_or_else(no_such_member)?,
+            output: record,
+        })
+    }
+
+    fn contended() -> Status {
+        Status::failure(
+            409,
+            Some(Reason::Conflict),
+            "other clients keep changing the member; try again",
+        )
+    }
+}
+
+/// The record of a member that an administrator has named.
+///
+/// # Errors
+///
+/// [`no_such_member`] if the member is not listed, or is removed.
+pub fn current_member(view: &View, id: MemberId) -> Result<MemberRecord, Status> {
+    MemberRecord::find(view, id)
+        .filter(|record| record.wants != Wants::Removed)
+        .ok_or_else(no_such_member)
+}
+
+/// The 400 for an id that names no member.
+pub fn no_such_member() -> Status {
+    Status::bad_request("there is no such member; `coracle members` lists them")
+}
+
+/// Fails with 400 for a worker.
+pub fn check_can_vote(member: &MemberRecord) -> Result<(), Status> {
+    if member.wants.is_full() {
+        return Ok(());
+    }
+    Err(Status::bad_request(format!(
+        "{} is a worker and cannot vote; remove it, and let it join without --worker",
+        member.name
+    )))
+}
+
+fn check_is_not_last(view: &View, member: &MemberRecord) -> Result<(), Status> {
+    let has_other = MemberRecord::all(view)
+        .iter()
+        .any(|other| other.id != member.id && other.wants.is_full());
+    if has_other {
+        return Ok(());
+    }
+    Err(Status::bad_request(
+        "the last member of a cluster cannot be removed; workers do not count",
+    ))
+}

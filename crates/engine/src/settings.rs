@@ -1,0 +1,104 @@
+//! Changes of the cluster-wide settings in the replicated state.
+
+use std::convert::Infallible;
+
+use coracle_api::cluster::settings::{ClusterSettings, SettingsObject};
+use coracle_api::{Attributes, Status, canonical_json};
+use coracle_store::{Precondition, Transaction, View, Write};
+use serde_json::{Map, Value};
+
+use crate::update::{Attempt, Backoff, Decision, Policy, ReadBarrier, Submission, Update};
+
+/// The attempts to change the settings under concurrent writes.
+const ATTEMPTS: u32 = 5;
+
+/// Changes some of the settings, and returns all of them.
+#[derive(Debug)]
+pub struct ChangeSettings {
+    changes: Map<String, Value>,
+}
+
+impl ChangeSettings {
+    /// Reads a JSON object with the settings to change.
+    ///
+    /// # Errors
+    ///
+    /// 400 for any other JSON, and for a name that is not a setting.
+    pub fn parse(json: &[u8]) -> Result<Self, Status> {
+        let changes =
+            serde_json::from_slice(json).map_err(|error| Status::bad_request(error.to_string()))?;
+        let Value::Object(changes) = changes else {
+            return Err(Status::bad_request("the settings must be a JSON object"));
+        };
+        let known = serde_json::to_value(ClusterSettings::default()).unwrap_or_default();
+        if let Some(unknown) = changes.keys().find(|name| known.get(name).is_none()) {
+            let message = format!("there is no setting {unknown:?}");
+            return Err(Status::bad_request(message));
+        }
+        Ok(Self { changes })
+    }
+}
+
+impl<M> Update<M> for ChangeSettings {
+    type Output = ClusterSettings;
+    type Call = Infallible;
+    type Answer = Infallible;
+
+    // Settings that are stored already need no write, and only a current view can say so.
+    const POLICY: Policy = Policy {
+        attempts: ATTEMPTS,
+        barrier: ReadBarrier::Always,
+        submission: Submission::Once,
+        backoff: Backoff::None,
+    };
+
+    fn decide(
+        &mut self,
+        attempt: Attempt<'_, M>,
+    ) -> Result<Decision<ClusterSettings, Infallible>, Status> {
+        let view = attempt.view;
+        let mut merged = serde_json::to_value(view.settings()).unwrap_or_default();
+        for (name, value) in &self.changes {
+            merged[name] = value.clone();
+        }
+        let settings: ClusterSettings = serde_json::from_value(merged)
+            .map_err(|error| Status::bad_request(error.to_string()))?;
+        settings.check().map_err(Status::bad_request)?;
+        if settings == view.settings() && !are_unreadable(view) {
+            return Ok(Decision::Done(settings));
+        }
+        Ok(Decision::Commit {
+            transaction: put(view, &settings),
+            output: settings,
+        })
+    }
+
+    fn contended() -> Status {
+        Status::internal("other clients keep changing the settings; try again")
+    }
+}
+
+/// Whether the stored settings cannot be decoded. See [`View::settings`] for the values that apply
+/// then.
+pub fn are_unreadable(view: &View) -> bool {
+    view.object(&ClusterSettings::key())
+        .is_some_and(|stored| view.decode::<SettingsObject>(stored).is_none())
+}
+
+fn put(view: &View, settings: &ClusterSettings) -> Transaction {
+    let key = ClusterSettings::key();
+    let precondition = match view.object(&key) {
+        Some(object) => Precondition::At(key.clone(), object.revision()),
+        None => Precondition::Absent(key.clone()),
+    };
+    let put = Write::Put {
+        key,
+        body: canonical_json(&settings.body()).into(),
+        attributes: Attributes::new(),
+    };
+    Transaction {
+        preconditions: vec![precondition],
+        writes: vec![put],
+        ..Transaction::default()
+    }
+}
