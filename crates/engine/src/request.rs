@@ -156,7 +156,8 @@ impl RequestHandler {
 
     /// Makes a client's write fail after a revocation that this member has not applied yet. A write
     /// passes no read barrier, so a member that wakes from sleep would otherwise forward the writes
-    /// of revoked credentials.
+    /// of revoked credentials. Even a sole member needs this, because a revocation may be waiting
+    /// in its log.
     fn guard(&self, member: &impl KeyHolder, mut step: Step) -> Step {
         let Requester::Client(credential) = &self.requester else {
             return step;
@@ -170,10 +171,8 @@ impl RequestHandler {
         if let Err(status) = trust.check(credential) {
             return Step::Done(Answer::Response(status.into()));
         }
-        if member.readiness().needs_barrier() {
-            for transaction in transactions {
-                transaction.preconditions.push(trust.no_newer_revocation());
-            }
+        for transaction in transactions {
+            transaction.preconditions.push(trust.no_newer_revocation());
         }
         step
     }

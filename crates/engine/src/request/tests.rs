@@ -162,6 +162,12 @@ fn only_the_write_of_a_client_with_a_credential_depends_on_the_revocations() {
 }
 
 #[test]
+fn a_sole_member_commits_no_write_behind_a_revocation_that_waits_in_its_log() {
+    let alone = Member(Readiness::Alone, None);
+    assert!(is_guarded(&alone, client(Holder::ServiceAccount)));
+}
+
+#[test]
 fn a_write_with_a_credential_that_the_member_does_not_accept_is_not_submitted() {
     let stranger = client(Holder::Administrator("unknown".into()));
     let (_, step) = start_for(&CURRENT, create(), stranger);
