@@ -31,7 +31,9 @@ impl TestCluster {
         }
         self.world.enable_member_nodes();
         let nodes = self.running_member_nodes();
-        self.run_until(|c| ready_nodes(c.view(), &nodes[0]).len() == nodes.len());
+        self.run_until_within(Duration::from_mins(1), |c| {
+            ready_nodes(c.view(), &nodes[0]).len() == nodes.len()
+        });
     }
 
     /// The lines for [`Self::apply`] of a claim in `default`, and of a Deployment of the same name

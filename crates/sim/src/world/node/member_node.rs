@@ -1,6 +1,8 @@
 //! The node inside a member's process, as production has it. It shares the member's crashes and
 //! pauses, mounts real volumes, and sends its requests to the member's own API server.
 
+use std::net::Ipv4Addr;
+
 use coracle_api::{Request, Status};
 use coracle_engine::NodeSetInput;
 use coracle_engine::membership::removed_node;
@@ -26,7 +28,7 @@ impl World {
         if !self.nodes.contains_key(&name) {
             let node = SimulatedNode {
                 is_in_member: true,
-                ..self.new_node(config(&name), m)
+                ..self.new_node(config(&name, m), m)
             };
             self.nodes.insert(name.clone(), node);
             self.storage.directories.entry(name.clone()).or_default();
@@ -77,8 +79,11 @@ impl World {
     }
 }
 
-fn config(name: &str) -> NodeConfig {
+fn config(name: &str, m: usize) -> NodeConfig {
     let mut config = NodeConfig::new(name);
+    // The API server refuses ranges that overlap, and assigns those of other nodes from the start.
+    let index = u8::try_from(m).expect("a run has few members");
+    config.pod_range = (Ipv4Addr::new(10, 42, u8::MAX - index, 0), 24);
     config.labels.insert(MEMBER_NODE.into(), String::new());
     config.taints = vec![json!({"key": MEMBER_NODE, "effect": "NoSchedule"})];
     config.volumes_dir = Some(DataDirectory::root(name).join(VOLUMES));
