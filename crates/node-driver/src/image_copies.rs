@@ -5,6 +5,7 @@
 //! them, and verifies them by their digest. It replaces a damaged copy of its own in the same way.
 
 pub(crate) mod store;
+mod task;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -15,10 +16,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_api::Status;
 use coracle_api::cluster::images::{ClusterImage, IMAGES, ImageVersion};
-use coracle_api::phrases::{NO_NODE_SENT_IMAGE, NOT_WEBASSEMBLY, OTHER_ARCHITECTURE};
 use coracle_engine::member_controller::{
-    ImageCall, ImageCopies, LocalImage, Occasion, ReconcileImage, RemoveImage, StoreAnswer,
-    StoreCall, listed_image, ready_nodes, trusted_nodes, workers,
+    ImageCall, ImageCopies, LocalImage, NodeImage, Occasion, ReconcileImage, RemoveImage,
+    StoreAnswer, StoreCall, listed_image, trusted_nodes, workers,
 };
 use coracle_engine::worker::Call;
 use coracle_engine::{Published as _, unavailable};
@@ -197,31 +197,20 @@ impl Copies {
             .await;
     }
 
-    async fn call(&self, ImageCall { name, fetch, wake }: ImageCall) -> Result<(), String> {
-        if wake {
-            (self.nodes.get(&self.link.node)?.wake)(name.clone());
+    async fn call(&self, call: ImageCall) -> Result<(), String> {
+        if call.wake {
+            (self.nodes.get(&self.link.node)?.wake)(call.name.clone());
         }
-        let _lock = self.nodes.lock(&name).await;
-        let local = self.reconcile(&name, Occasion::Watch).await?;
-        let Some(entry) = listed_image(&self.link.replica.view(), &name) else {
-            return Ok(());
-        };
-        if self.is_damaged(&name).await {
-            return self.fetch(&name, &entry, local.as_ref()).await;
+        let _lock = self.nodes.lock(&call.name).await;
+        let task = self.own_image(&call.name).maintain(&call);
+        self.run_task(&call.name, task).await
+    }
+
+    fn own_image(&self, name: &str) -> NodeImage {
+        NodeImage {
+            name: name.to_owned(),
+            node: self.link.node.clone(),
         }
-        if !fetch {
-            return Ok(());
-        }
-        // Only a pod's need takes a name away from an image that the cluster has never used.
-        let is_foreign = |local: &LocalImage| {
-            local.version.architecture.is_some() && !entry.copies.contains_key(&self.link.node)
-        };
-        if local.as_ref().is_some_and(|local| {
-            local.version.checksum == entry.version.checksum || is_foreign(local)
-        }) {
-            return Ok(());
-        }
-        self.fetch(&name, &entry, local.as_ref()).await
     }
 
     /// The cluster's imported images, with their canonical names.
@@ -317,7 +306,7 @@ impl Copies {
             fetching();
             return self.fetch(&name, &entry, local.as_ref()).await;
         }
-        if self.is_damaged(&name).await
+        if self.verify(&name).await.is_err()
             && let Err(why) = self.fetch(&name, &entry, local.as_ref()).await
         {
             // The runtime refuses the copy next, and tells the pod what is damaged.
@@ -326,18 +315,17 @@ impl Copies {
         Ok(())
     }
 
-    /// Whether this member's node has a damaged copy of an image.
-    async fn is_damaged(&self, name: &str) -> bool {
+    /// Fails if this member's node has a damaged copy of an image.
+    async fn verify(&self, name: &str) -> Result<(), String> {
         let Ok(node) = self.nodes.get(&self.link.node) else {
-            return false;
+            return Ok(());
         };
         for store in &node.stores {
-            if let Err(why) = store.verify(name).await {
+            store.verify(name).await.inspect_err(|why| {
                 tracing::warn!(image = name, why, "the node needs a new copy of an image");
-                return true;
-            }
+            })?;
         }
-        false
+        Ok(())
     }
 
     /// Has the other machines list their Engines' images of this name, because no Engine reports a
@@ -509,8 +497,16 @@ impl Copies {
         name: &str,
         occasion: Occasion,
     ) -> Result<Option<LocalImage>, String> {
+        let update = ReconcileImage::new(name, &self.link.node, occasion);
+        self.run_reconcile(name, update).await
+    }
+
+    async fn run_reconcile(
+        &self,
+        name: &str,
+        mut update: ReconcileImage,
+    ) -> Result<Option<LocalImage>, String> {
         let replica = &*self.link.replica;
-        let mut update = ReconcileImage::new(name, &self.link.node, occasion);
         if replica.is_worker {
             update = update.on_worker();
         }
@@ -550,92 +546,12 @@ impl Copies {
         entry: &ClusterImage,
         local: Option<&LocalImage>,
     ) -> Result<(), String> {
-        let own = &self.link.node;
-        let version = &entry.version;
-        let node = self.nodes.get(own)?;
-        let store = node
-            .store_for(version)
-            .ok_or_else(|| {
-            format!("the imported image is a container image, {NOT_WEBASSEMBLY}, and this node has no Docker Engine")
-        })?;
-        let runtimes = ready_nodes(&self.link.replica.view(), own)
-            .into_iter()
-            .find(|(name, _)| name == own);
-        if let (Some(architecture), Some((_, runtimes))) = (&version.architecture, runtimes)
-            && runtimes.runs_containers()
-            && !runtimes.runs(version)
-        {
-            return Err(format!(
-                "the imported image is for {OTHER_ARCHITECTURE}: {architecture}"
-            ));
-        }
-        let _permit = node
-            .fetches
-            .acquire()
-            .await
-            .map_err(|error| error.to_string())?;
-        let file = node
-            .directory
-            .as_deref()
-            .map(|directory| restored_file(directory, &version.checksum));
-        let file = file.filter(|file| file.exists());
-        let others = entry.holders().filter(|holder| holder != own).map(Some);
-        let sources: Vec<_> = file.iter().map(|_| None).chain(others).collect();
-        let mut failures = Vec::new();
-        for holder in sources {
-            let received = async {
-                let contents = match (holder, file.clone()) {
-                    (None, Some(file)) => transfer::written_by(|out| {
-                        std::io::copy(&mut std::fs::File::open(file)?, out).map(drop)
-                    }),
-                    (holder, _) => {
-                        self.contents(holder.unwrap_or_default(), name, &version.checksum)
-                            .await?
-                    }
-                };
-                store.receive(version, contents).await
-            };
-            let naming = match received.await {
-                Ok(naming) => naming,
-                Err(why) => {
-                    failures.push(format!(
-                        "{}: {why}",
-                        holder.map_or("the backup".into(), |node| format!("node {node:?}"))
-                    ));
-                    continue;
-                }
-            };
-            let (before, now) = self.find(own, name).await?.unzip();
-            if now.as_ref() != local {
-                return Err("the node's own image of this name has changed meanwhile".into());
-            }
-            naming.await?;
-            // The node looks for WebAssembly first.
-            if let Some(before) =
-                before.filter(|before| store.holds_containers() && !before.holds_containers())
-            {
-                before.remove(name).await?;
-            }
-            if let Some(Err(error)) = file.map(std::fs::remove_file) {
-                tracing::warn!(%error, "cannot remove the archive of a restored image");
-            }
-            if let Err(why) = self.reconcile(name, Occasion::Fetch).await {
-                tracing::info!(
-                    image = name,
-                    why,
-                    "the node's copy of an image is not listed yet"
-                );
-            }
-            return Ok(());
-        }
-        let why = if failures.is_empty() {
-            "no node has it any more".to_owned()
-        } else {
-            failures.join("; ")
-        };
-        Err(format!(
-            "the image was imported or built in the cluster, but {NO_NODE_SENT_IMAGE} ({why})"
-        ))
+        let view = self.link.replica.view();
+        let task = self
+            .own_image(name)
+            .fetch(&view, entry.clone(), local.cloned());
+        drop(view);
+        self.run_task(name, task).await
     }
 }
 

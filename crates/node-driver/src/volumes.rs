@@ -13,9 +13,6 @@ use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use coracle_api::ObjectKey;
-use coracle_api::resources::PERSISTENT_VOLUMES;
-use coracle_api::storage::{FOLDER, attribute};
 use coracle_disk::folders::{create_private_dir, remove_dir};
 use coracle_disk::remove_durably;
 use coracle_engine::member_controller::{FolderCall, Found, MoveCall, VolumeFolders, VolumeMoves};
@@ -169,23 +166,15 @@ impl Volumes {
         }
         let folders = self.folders(node)?;
         self.link.catch_up().await?;
-        let volume = self
-            .link
-            .replica
-            .view()
-            .object(&ObjectKey::new(PERSISTENT_VOLUMES, "", name))
-            .cloned();
-        let volume = volume
-            .filter(|volume| volume.attribute(attribute::NODE) == node)
+        let controller = VolumeFolders {
+            node: node.to_owned(),
+            parent: VOLUMES,
+        };
+        let find = controller
+            .find(&self.link.replica.view(), name)
             .ok_or("it has no such volume")?;
-        let tail = Path::new(VOLUMES).join(name);
-        // A client may edit the annotation.
-        let recorded = volume.value(None)["metadata"]["annotations"][FOLDER]
-            .as_str()
-            .map(PathBuf::from);
-        let recorded = recorded.filter(|path| path.ends_with(&tail));
         let found = folders
-            .call(FolderCall::Find { tail, recorded })
+            .call(find)
             .await
             .map_err(|error| error.to_string())?;
         let folder = found.existing.ok_or("the volume's folder is missing")?;

@@ -8,10 +8,11 @@ use std::collections::VecDeque;
 use std::fmt;
 
 use coracle_api::cluster::images::{ClusterImage, ImageVersion};
+use coracle_api::phrases::{NO_NODE_SENT_IMAGE, OTHER_ARCHITECTURE};
 use coracle_store::View;
 
 use super::{ImageCall, LocalImage, Occasion, ReconcileImage, listed_image};
-use crate::member_controller::{Context, ready_nodes};
+use crate::member_controller::ready_nodes;
 
 /// Why a task failed.
 #[derive(Debug, thiserror::Error)]
@@ -20,13 +21,13 @@ pub enum ImageError {
     #[error("{0}")]
     Failed(String),
     /// The node's Docker Engine cannot run a container image of this architecture.
-    #[error("the imported image is for another architecture: {0}")]
+    #[error("the imported image is for {}: {}", OTHER_ARCHITECTURE, .0)]
     OtherArchitecture(String),
     /// A user built or tagged an image of this name during the fetch.
     #[error("the node's own image of this name has changed meanwhile")]
     ChangedLocally,
     /// No source sent a valid copy. Each item is the failure of one source.
-    #[error("the image was imported or built in the cluster, but no node sent it ({})", reasons(.0))]
+    #[error("the image was imported or built in the cluster, but {} ({})", NO_NODE_SENT_IMAGE, reasons(.0))]
     NoSource(Vec<String>),
 }
 
@@ -56,53 +57,52 @@ impl fmt::Display for ImageSource {
     }
 }
 
-/// The next IO of a task that ends with a `T`.
+/// The next IO of a task.
 #[derive(Debug)]
-pub enum ImageTask<T> {
+pub enum ImageTask {
     /// The task is over.
-    Done(Result<T, ImageError>),
+    Done(Result<(), ImageError>),
     /// Look for the image that the node would run under the name.
-    Find(Resume<Option<LocalImage>, T>),
+    Find(Resume<Option<LocalImage>>),
     /// Check the node's copy. Answer with a failure if it is damaged.
-    Verify(Resume<(), T>),
+    Verify(Resume<()>),
     /// Run this update, and answer with its output.
-    Reconcile(Box<ReconcileImage>, Resume<Option<LocalImage>, T>),
+    Reconcile(Box<ReconcileImage>, Resume<Option<LocalImage>>),
     /// Wait until the node may fetch this version, and answer whether [`ImageSource::Backup`] has
     /// it.
-    BeginFetch(Box<ImageVersion>, Resume<bool, T>),
+    BeginFetch(Box<ImageVersion>, Resume<bool>),
     /// Read that version from a source, and verify its checksum. The name does not point at it yet.
-    Receive(ImageSource, Resume<(), T>),
+    Receive(ImageSource, Resume<()>),
     /// Point the name at the received contents, durably.
-    Install(Resume<(), T>),
+    Install(Resume<()>),
 }
 
-/// The step that takes the answer `A` to a piece of IO.
-pub struct Resume<A, T>(Then<Result<A, String>, T>);
+/// The step that takes the answer to a piece of IO.
+pub struct Resume<A>(Box<Then<A>>);
 
-type Then<A, T> = Box<dyn FnOnce(Context<'_>, A) -> ImageTask<T> + Send>;
+type Then<A> = dyn FnOnce(&View, Result<A, String>) -> ImageTask + Send;
 
-impl<A, T> Resume<A, T> {
-    /// Continues the task with the answer, or with the reason why the IO failed.
-    pub fn with(self, context: Context<'_>, answer: Result<A, String>) -> ImageTask<T> {
-        (self.0)(context, answer)
+impl<A> Resume<A> {
+    /// Continues the task with the member's newest view, and with the answer or the reason why the
+    /// IO failed.
+    pub fn with(self, view: &View, answer: Result<A, String>) -> ImageTask {
+        (self.0)(view, answer)
     }
 
-    fn new(
-        then: impl FnOnce(Context<'_>, Result<A, String>) -> ImageTask<T> + Send + 'static,
-    ) -> Self {
+    fn new(then: impl FnOnce(&View, Result<A, String>) -> ImageTask + Send + 'static) -> Self {
         Self(Box::new(then))
     }
 
-    /// A step that a failure of the IO skips, by ending the task.
-    fn on_success(then: impl FnOnce(Context<'_>, A) -> ImageTask<T> + Send + 'static) -> Self {
-        Self::new(|context, answer| match answer {
-            Ok(answer) => then(context, answer),
+    /// A step for which a failure of the IO ends the task.
+    fn on_success(then: impl FnOnce(&View, A) -> ImageTask + Send + 'static) -> Self {
+        Self::new(|view, answer| match answer {
+            Ok(answer) => then(view, answer),
             Err(why) => ImageTask::Done(Err(ImageError::Failed(why))),
         })
     }
 }
 
-impl<A, T> fmt::Debug for Resume<A, T> {
+impl<A> fmt::Debug for Resume<A> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Resume")
     }
@@ -118,28 +118,24 @@ pub struct NodeImage {
 }
 
 impl NodeImage {
-    fn reconcile<T>(
-        &self,
-        occasion: Occasion,
-        then: Resume<Option<LocalImage>, T>,
-    ) -> ImageTask<T> {
+    fn reconcile(&self, occasion: Occasion, then: Resume<Option<LocalImage>>) -> ImageTask {
         let update = ReconcileImage::new(&self.name, &self.node, occasion);
         ImageTask::Reconcile(Box::new(update), then)
     }
 
     /// Does what [`super::ImageCopies`] has asked for: compares, and then fetches the image if the
     /// node should keep a copy or its copy is damaged.
-    pub fn maintain(self, call: &ImageCall) -> ImageTask<()> {
+    pub fn maintain(self, call: &ImageCall) -> ImageTask {
         let should_keep = call.fetch;
         let image = self.clone();
-        let reconciled = Resume::on_success(move |context, local: Option<LocalImage>| {
-            let Some(entry) = listed_image(context.view, &self.name) else {
+        let reconciled = Resume::on_success(move |view, local: Option<LocalImage>| {
+            let Some(entry) = listed_image(view, &self.name) else {
                 return ImageTask::Done(Ok(()));
             };
-            ImageTask::Verify(Resume::new(move |context, verified| {
+            ImageTask::Verify(Resume::new(move |view, verified| {
                 let is_missing = should_keep && self.lacks(&entry, local.as_ref());
                 if verified.is_err() || is_missing {
-                    self.fetch(context.view, entry, local)
+                    self.fetch(view, entry, local)
                 } else {
                     ImageTask::Done(Ok(()))
                 }
@@ -158,12 +154,7 @@ impl NodeImage {
     }
 
     /// Replaces the node's image `local` with the listed one, from the first source that has it.
-    pub fn fetch(
-        self,
-        view: &View,
-        entry: ClusterImage,
-        local: Option<LocalImage>,
-    ) -> ImageTask<()> {
+    pub fn fetch(self, view: &View, entry: ClusterImage, local: Option<LocalImage>) -> ImageTask {
         let version = entry.version.clone();
         let is_unfit = ready_nodes(view, &self.node)
             .iter()
@@ -202,7 +193,7 @@ struct Fetch {
 }
 
 impl Fetch {
-    fn try_next_source(mut self) -> ImageTask<()> {
+    fn try_next_source(mut self) -> ImageTask {
         let Some(source) = self.sources.pop_front() else {
             return ImageTask::Done(Err(ImageError::NoSource(self.failures)));
         };
@@ -217,7 +208,7 @@ impl Fetch {
         ImageTask::Receive(source, received)
     }
 
-    fn install(self) -> ImageTask<()> {
+    fn install(self) -> ImageTask {
         // The lock for the name does not keep a user of Docker Engine from building an image.
         ImageTask::Find(Resume::on_success(move |_, found| {
             if found != self.local {
@@ -227,7 +218,7 @@ impl Fetch {
         }))
     }
 
-    fn list_copy(self) -> ImageTask<()> {
+    fn list_copy(self) -> ImageTask {
         let name = self.image.name.clone();
         let listed = Resume::new(move |_, listed| {
             // The node has the image, which is all that a waiting pod needs.

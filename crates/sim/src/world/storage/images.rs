@@ -7,8 +7,8 @@ use std::time::Duration;
 use coracle_api::Status;
 use coracle_api::cluster::images::ClusterImage;
 use coracle_engine::member_controller::{
-    Context, ImageCall, ImageCopies, ImageError, ImageSource, ImageTask, Input, LocalImage,
-    NodeImage, Occasion, ReconcileImage, RemoveImage, Resume, StoreAnswer, StoreCall,
+    ImageCall, ImageCopies, ImageError, ImageSource, ImageTask, Input, LocalImage, NodeImage,
+    Occasion, ReconcileImage, RemoveImage, Resume, StoreAnswer, StoreCall,
 };
 
 use super::IoError;
@@ -36,13 +36,13 @@ impl Locks {
 }
 
 /// The driver's state for one [`ImageTask`].
-struct Driver<T> {
+struct Driver {
     process: Process,
     name: String,
     /// The checksum of the version that the task fetches, and the contents that it has received.
     checksum: String,
     received: Vec<u64>,
-    then: Callback<Result<T, ImageError>>,
+    then: Callback<Result<(), ImageError>>,
 }
 
 impl Simulated for ImageCopies {
@@ -159,12 +159,12 @@ impl World {
         }
     }
 
-    fn run_image_task<T: 'static>(
+    fn run_image_task(
         &mut self,
         process: Process,
         name: String,
-        task: ImageTask<T>,
-        then: impl FnOnce(&mut Self, Result<T, ImageError>) + Send + 'static,
+        task: ImageTask,
+        then: impl FnOnce(&mut Self, Result<(), ImageError>) + Send + 'static,
     ) {
         let driver = Driver {
             process,
@@ -236,8 +236,8 @@ impl World {
     }
 }
 
-impl<T: 'static> Driver<T> {
-    fn run(mut self, world: &mut World, task: ImageTask<T>) {
+impl Driver {
+    fn run(mut self, world: &mut World, task: ImageTask) {
         let process = self.process;
         let m = process.member;
         match task {
@@ -281,7 +281,7 @@ impl<T: 'static> Driver<T> {
         }
     }
 
-    fn receive(mut self, world: &mut World, node: &str, resume: Resume<(), T>) {
+    fn receive(mut self, world: &mut World, node: &str, resume: Resume<()>) {
         let name = self.name.clone();
         let wanted = self.checksum.clone();
         let serve = move |world: &mut World, upload| world.serve_image(upload, &name, &wanted);
@@ -299,7 +299,7 @@ impl<T: 'static> Driver<T> {
         self,
         world: &mut World,
         verb: &str,
-        resume: Resume<A, T>,
+        resume: Resume<A>,
         operation: impl FnOnce(&mut World, &str) -> Result<A, IoError> + Send + 'static,
     ) {
         let name = self.name.clone();
@@ -310,14 +310,9 @@ impl<T: 'static> Driver<T> {
         });
     }
 
-    fn resume<A>(self, world: &mut World, resume: Resume<A, T>, answer: Result<A, String>) {
-        let member = &world.members[self.process.member];
-        let context = Context {
-            view: member.serving_view().expect("the member has caught up"),
-            now: world.time_of(self.process.member),
-            leads: member.leads(),
-        };
-        let task = resume.with(context, answer);
+    fn resume<A>(self, world: &mut World, resume: Resume<A>, answer: Result<A, String>) {
+        let view = world.members[self.process.member].serving_view();
+        let task = resume.with(view.expect("the member has caught up"), answer);
         self.run(world, task);
     }
 }

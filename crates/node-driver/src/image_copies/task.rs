@@ -1,0 +1,129 @@
+//! The IO of an [`ImageTask`], which decides whether a node fetches an image, and from where.
+
+use std::fs;
+use std::path::PathBuf;
+use std::sync::{Arc, OnceLock};
+
+use coracle_api::cluster::images::ImageVersion;
+use coracle_api::phrases::NOT_WEBASSEMBLY;
+use coracle_engine::member_controller::{ImageSource, ImageTask, Resume};
+use coracle_peers::transfer;
+use tokio::sync::SemaphorePermit;
+
+use super::store::{Store, Work};
+use super::{Copies, Node, restored_file};
+
+/// A fetch in progress.
+struct Fetch<'a> {
+    version: ImageVersion,
+    store: &'a dyn Store,
+    /// The archive that a restore has left for this version.
+    backup: Option<PathBuf>,
+    _permit: SemaphorePermit<'a>,
+}
+
+impl Copies {
+    /// Runs a task to its end. The caller holds the name's lock.
+    pub(super) async fn run_task(&self, name: &str, mut task: ImageTask) -> Result<(), String> {
+        let node = self.nodes.get(&self.link.node)?;
+        let fetch = OnceLock::new();
+        let begun = || fetch.get().expect("the task has begun a fetch");
+        // The store of the node's present image, and the work that names the received one.
+        let mut old_store = None;
+        let mut naming = None;
+        loop {
+            task = match task {
+                ImageTask::Done(result) => return result.map_err(|error| error.to_string()),
+                ImageTask::Reconcile(update, resume) => {
+                    self.resume(resume, self.run_reconcile(name, *update).await)
+                }
+                ImageTask::Verify(resume) => self.resume(resume, self.verify(name).await),
+                ImageTask::Find(resume) => {
+                    let found = self.find(&self.link.node, name).await;
+                    let local = found.map(|found| {
+                        let (store, local) = found.unzip();
+                        old_store = store;
+                        local
+                    });
+                    self.resume(resume, local)
+                }
+                ImageTask::BeginFetch(version, resume) => {
+                    let new = Fetch::begin(&node, *version).await;
+                    let has_backup = new.map(|new| fetch.get_or_init(|| new).backup.is_some());
+                    self.resume(resume, has_backup)
+                }
+                ImageTask::Receive(source, resume) => {
+                    let received = self.receive(name, begun(), source).await;
+                    self.resume(resume, received.map(|work| naming = Some(work)))
+                }
+                ImageTask::Install(resume) => {
+                    let naming = naming.take().expect("the task has received the contents");
+                    let installed = begun().install(name, naming, old_store.take()).await;
+                    self.resume(resume, installed)
+                }
+            };
+        }
+    }
+
+    fn resume<A>(&self, resume: Resume<A>, answer: Result<A, String>) -> ImageTask {
+        resume.with(&self.link.replica.view(), answer)
+    }
+
+    /// Reads and verifies the contents, and returns the work that points the name at them.
+    async fn receive<'a>(
+        &self,
+        name: &str,
+        fetch: &'a Fetch<'_>,
+        source: ImageSource,
+    ) -> Result<Work<'a, ()>, String> {
+        let contents = match source {
+            ImageSource::Node(node) => self.contents(&node, name, &fetch.version.checksum).await?,
+            ImageSource::Backup => {
+                let file = fetch.backup.clone().ok_or("it lacks the image")?;
+                transfer::written_by(|out| std::io::copy(&mut fs::File::open(file)?, out).map(drop))
+            }
+        };
+        fetch.store.receive(&fetch.version, contents).await
+    }
+}
+
+impl<'a> Fetch<'a> {
+    /// Waits until the node may fetch one more image.
+    async fn begin(node: &'a Node, version: ImageVersion) -> Result<Self, String> {
+        let store = node.store_for(&version).ok_or_else(|| {
+            format!("the imported image is a container image, {NOT_WEBASSEMBLY}, and this node has no Docker Engine")
+        })?;
+        let permit = node.fetches.acquire().await;
+        let backup = node
+            .directory
+            .as_deref()
+            .map(|directory| restored_file(directory, &version.checksum))
+            .filter(|file| file.exists());
+        Ok(Self {
+            version,
+            store: &**store,
+            backup,
+            _permit: permit.map_err(|error| error.to_string())?,
+        })
+    }
+
+    async fn install(
+        &self,
+        name: &str,
+        naming: Work<'_, ()>,
+        old_store: Option<Arc<dyn Store>>,
+    ) -> Result<(), String> {
+        naming.await?;
+        // The node looks for WebAssembly first, so an old module would hide a container image.
+        if let Some(old_store) = old_store
+            && self.store.holds_containers()
+            && !old_store.holds_containers()
+        {
+            old_store.remove(name).await?;
+        }
+        if let Some(Err(error)) = self.backup.as_ref().map(fs::remove_file) {
+            tracing::warn!(%error, "cannot remove the archive of a restored image");
+        }
+        Ok(())
+    }
+}
