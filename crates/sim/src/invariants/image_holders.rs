@@ -3,10 +3,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use coracle_api::cluster::images::ImageVersion;
+use coracle_api::cluster::images::{ClusterImage, ImageVersion};
 use coracle_engine::member_controller::listed_image;
-use coracle_store::View;
+use coracle_store::{Change, View};
 
+use super::image_versions::retired_by;
 use super::{Broken, Checked};
 use crate::data_directory::DataDirectories;
 
@@ -25,6 +26,16 @@ impl ImageHolders {
     pub(crate) fn released(&mut self, node: &str, name: &str) {
         if let Some(nodes) = self.0.get_mut(name) {
             nodes.remove(node);
+        }
+    }
+
+    /// Takes a change of the list. The nodes may discard a version that has left it.
+    pub(crate) fn changed(&mut self, change: &Change) {
+        let Some(ClusterImage { version, .. }) = retired_by(change) else {
+            return;
+        };
+        for checksums in self.0.entry(version.name).or_default().values_mut() {
+            checksums.remove(&version.checksum);
         }
     }
 

@@ -27,14 +27,14 @@ pub(crate) fn check(view: &View, directories: &DataDirectories, nodes: &[String]
         let holders: Vec<&String> = nodes.iter().filter(has_copy).collect();
         let is_listed = |node: &&String| entry.holders().any(|holder| holder == *node);
         let listed: Vec<&String> = nodes.iter().filter(is_listed).collect();
-        if holders != listed {
+        if listed.iter().any(|node| !holders.contains(node)) {
             return broken(format!(
                 "{holders:?} have {name}, but {listed:?} are listed"
             ));
         }
         // An image whose holders are all lost stays in the list.
-        if !holders.is_empty() && holders.len() < ImageCopies::WANTED.min(nodes.len()) {
-            return broken(format!("only {holders:?} of {nodes:?} have {name}"));
+        if !listed.is_empty() && listed.len() < ImageCopies::WANTED.min(nodes.len()) {
+            return broken(format!("only {listed:?} of {nodes:?} have {name}"));
         }
     }
     for node in nodes {

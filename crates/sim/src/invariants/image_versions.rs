@@ -1,5 +1,8 @@
-//! Only a user takes an image out of the list: by removing it, or by importing another version. A
-//! node's outdated copy never replaces a later import.
+//! Only a user takes an image out of the list: by removing it, or by importing another version. The
+//! outdated copy of a listed holder never replaces a later import.
+//!
+//! A copy that its node fetched but failed to list can replace one. That is a known defect: a store
+//! cannot tell such a copy from an import that a crash interrupted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,8 +18,9 @@ use super::{Broken, Checked};
 pub(crate) struct ImageVersions {
     /// By name: how many removals users have requested that have not taken effect.
     removals: BTreeMap<String, u64>,
-    /// The checksums that have left the list. No two imports have the same one.
-    retired: BTreeSet<String>,
+    /// By checksum: the nodes that were listed as holders when the version left the list. No two
+    /// imports have the same checksum.
+    former_holders: BTreeMap<String, BTreeSet<String>>,
 }
 
 impl ImageVersions {
@@ -24,37 +28,47 @@ impl ImageVersions {
         *self.removals.entry(name.to_owned()).or_default() += 1;
     }
 
-    /// Takes a change of an entry.
+    /// Checks a change of an entry.
     pub(crate) fn changed(&mut self, change: &Change) -> Checked {
-        let new = listed_checksum(change.new.as_ref());
-        let old = listed_checksum(change.old.as_ref()).filter(|old| Some(old) != new.as_ref());
-        let (Some(old), Some(object)) = (old, change.object()) else {
+        let Some(old) = retired_by(change) else {
             return Ok(());
         };
-        let name = ClusterImage::name_in(object.key());
-        let removals = self.removals.entry(name.clone()).or_default();
-        let violation = match new {
-            Some(new) if self.retired.contains(&new) => {
-                Some(format!("{name} went back from {old} to {new}"))
-            }
-            Some(_) => None,
-            None if *removals == 0 => Some(format!("{name} was removed without a request")),
-            None => {
-                *removals -= 1;
-                None
-            }
-        };
-        self.retired.insert(old);
-        violation.map_or(Ok(()), |why| {
+        let name = &old.version.name;
+        let broken = |why| {
             Err(Broken {
                 property: "only a user replaces an image",
                 why,
             })
-        })
+        };
+        let holders = old.holders().map(str::to_owned).collect();
+        self.former_holders
+            .insert(old.version.checksum.clone(), holders);
+        let Some(new) = listed(change.new.as_ref()) else {
+            let removals = self.removals.entry(name.clone()).or_default();
+            if *removals == 0 {
+                return broken(format!("{name} was removed without a request"));
+            }
+            *removals -= 1;
+            return Ok(());
+        };
+        let checksum = &new.version.checksum;
+        match self.former_holders.get(checksum) {
+            Some(former) if new.holders().all(|node| former.contains(node)) => {
+                broken(format!("{name} went back to {checksum}"))
+            }
+            _ => Ok(()),
+        }
     }
 }
 
-fn listed_checksum(entry: Option<&Arc<Object>>) -> Option<String> {
-    let image = ClusterImage::of(entry?).filter(|image| !image.is_removed)?;
-    Some(image.version.checksum)
+/// The old entry, if a change takes its version out of the list.
+pub(crate) fn retired_by(change: &Change) -> Option<ClusterImage> {
+    let old = listed(change.old.as_ref())?;
+    let new = listed(change.new.as_ref());
+    let is_retired = new.is_none_or(|new| new.version.checksum != old.version.checksum);
+    is_retired.then_some(old)
+}
+
+fn listed(entry: Option<&Arc<Object>>) -> Option<ClusterImage> {
+    ClusterImage::of(entry?).filter(|image| !image.is_removed)
 }

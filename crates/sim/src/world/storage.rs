@@ -150,6 +150,7 @@ impl World {
             match change.object().map(|object| &object.key().resource) {
                 Some(resource) if *resource == PERSISTENT_VOLUMES => self.count_move(change),
                 Some(resource) if *resource == IMAGES => {
+                    self.storage.image_holders.changed(change);
                     enforce(self.storage.image_versions.changed(change));
                 }
                 _ => continue,
