@@ -351,9 +351,21 @@ const SHARED_MACHINES: &[&str] = &[
     "ControlPlane",
     "InboxOrder",
     "MemberManager",
+    "Mirror",
     "NodeSet",
     "RequestHandler",
     "UpdateHandler",
+];
+
+/// The decisions without a machine of their own, and the roster's. Each driver must call them.
+const SHARED_CALLS: &[&str] = &[
+    "recovery::recover(",
+    "recovery::restore(",
+    "worker::check_request(",
+    "worker::record_of(",
+    "Feed::new(",
+    ".take_welcome(",
+    ".may_send(",
 ];
 
 /// The items that only the shared machines may use. A driver needs them only for a decision of its
@@ -385,6 +397,11 @@ const ONLY_FOR_MACHINES: &[(&str, &[&str])] = &[
             "EventWrite",
         ],
     ),
+    ("Mirror", &["changes_of", "Item::Delete"]),
+    // A driver that compared incarnations itself could let a recovered member stop a majority.
+    ("Roster", &["Refusal::Removed", "other_incarnation"]),
+    // A recovery and a restore must remove the lost members as an administrator would.
+    ("recovery", &["found_anew", "REVISION_JUMP"]),
     // The production driver has no work queue, and reads no object for a controller that needs IO.
     (
         "MemberManager",
@@ -470,6 +487,12 @@ fn both_drivers_step_the_shared_machines_and_decide_nothing_in_their_place() {
             assert!(
                 code.iter().any(|(_, line)| makes(line)),
                 "{driver:?} makes no {machine}"
+            );
+        }
+        for call in SHARED_CALLS {
+            assert!(
+                code.iter().any(|(_, line)| line.contains(call)),
+                "{driver:?} never calls {call})"
             );
         }
         for (machine, words) in ONLY_FOR_MACHINES {

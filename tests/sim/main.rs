@@ -10,6 +10,7 @@ mod definitions;
 mod deletion;
 mod determinism;
 mod jobs;
+mod machines;
 mod member_controllers;
 mod members;
 mod members_swarm;

@@ -8,7 +8,7 @@ use coracle_sim::Mutation;
 use coracle_sim::swarm::Plan;
 
 /// Every fault with the first seed that shows it.
-const CAUGHT: [(Mutation, u64); 26] = [
+const CAUGHT: [(Mutation, u64); 31] = [
     (Mutation::SkippedFsync, 1),
     (Mutation::WordBeforeFsync, 1),
     (Mutation::AnswerBeforeCommit, 1),
@@ -18,6 +18,11 @@ const CAUGHT: [(Mutation, u64); 26] = [
     (Mutation::EmptyStoreRead, 1),
     (Mutation::LostWatchEvent, 1),
     (Mutation::RevisionReused, 2),
+    (Mutation::LostNodesStay, 4),
+    (Mutation::IncarnationIgnored, 3),
+    (Mutation::WorkerForgetsRecovery, 3),
+    (Mutation::WorkerUnrestricted, 3),
+    (Mutation::SecretsLeaked, 3),
     (Mutation::ForwardedTwice, 7),
     (Mutation::VoteForgotten, 59),
     (Mutation::HalfSnapshot, 1),

@@ -22,6 +22,8 @@ pub const HOST_OS_LABEL: &str = "coracle.dev/host-os";
 pub const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 /// The label of a worker's Node. `kubectl get nodes` shows it as the role.
 pub const WORKER_ROLE: &str = "node-role.kubernetes.io/worker";
+/// The label of a full member's Node. `kubectl get nodes` shows it as the role.
+pub const CONTROL_PLANE_ROLE: &str = "node-role.kubernetes.io/control-plane";
 
 // Workloads.
 

@@ -20,7 +20,7 @@ mod output;
 mod peer;
 mod quorum;
 mod readiness;
-mod recovery;
+pub mod recovery;
 mod request;
 mod reserve;
 pub mod settings;
@@ -44,8 +44,7 @@ pub use node_set::{FAKE_CAPACITY, NodeRequest, NodeSet, NodeSetInput, NodeSetOut
 pub use output::{Output, ProposalOutcome};
 pub use peer::{PEER_MESSAGE_BYTES_MAX, PeerMessage};
 pub use quorum::QuorumLoss;
-pub use readiness::{Published, Readiness};
-pub use recovery::{REVISION_JUMP, found_anew};
+pub use readiness::{Published, Readiness, has_state};
 pub use request::{
     Answer, Interrupted, Proposal, RequestHandler, Requester, Step, Wait, Waited, unavailable,
 };

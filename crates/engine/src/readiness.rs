@@ -8,6 +8,11 @@ use coracle_store::View;
 
 use crate::QuorumLoss;
 
+/// Whether a view is the cluster's state, and not the empty one of a starting member.
+pub fn has_state(view: &View) -> bool {
+    view.total_bytes() > 0
+}
+
 /// How far a member's published view can be trusted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Readiness {

@@ -1,44 +1,231 @@
 //! A cluster that begins again with one member: from a backup, or from a survivor's data when the
 //! majority is lost for good.
+//!
+//! Both compute the new state in memory. The driver writes it while no process uses the data.
 
-use coracle_store::{Entry, Store};
+use coracle_api::resources::NODES;
+use coracle_api::well_known::CONTROL_PLANE_ROLE;
+use coracle_raft::{EntryKind, MemberId, Membership, SnapshotMark, SnapshotPointer};
+use coracle_store::{CodecError, Entry, Store, StoreOptions, Transaction, View};
 
-use crate::cluster_record::ClusterRecord;
-use crate::membership::members::MemberRecord;
+use crate::membership::removed_node;
+use crate::{ClusterRecord, MemberRecord, Restored, Wants};
 
 /// How far the revision jumps. No cluster writes this much between a backup and its loss, so no
 /// client sees time go back.
-pub const REVISION_JUMP: u64 = 1_000_000_000;
+const REVISION_JUMP: u64 = 1_000_000_000;
+/// The id of a restored cluster's member.
+pub const FIRST_MEMBER: MemberId = MemberId(1);
+
+/// The state with which a new incarnation begins. The driver saves `store` as a snapshot, and
+/// starts an empty log behind it.
+#[derive(Debug)]
+pub struct NewCluster {
+    /// The state, in which the lost members are removed.
+    pub store: Store,
+    /// The snapshot's position in the log, and a Raft group of one voter.
+    pub pointer: SnapshotPointer,
+}
+
+/// The id of the survivor after a recovery.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SurvivorId {
+    /// A member with a machine of its own keeps its id.
+    Kept,
+    /// One of several members in a shared directory becomes [`FIRST_MEMBER`]. Its old record is
+    /// removed too.
+    First,
+}
+
+/// The result of [`recover`].
+#[derive(Debug)]
+pub struct Recovery {
+    /// The state to start from.
+    pub cluster: NewCluster,
+    /// The survivor's state at the end of its log, before any removal.
+    pub before: View,
+    /// The other full members, which are now removed.
+    pub lost: Vec<MemberRecord>,
+    /// The workers, which stay members.
+    pub workers: Vec<MemberRecord>,
+}
+
+/// An entry of the survivor's log that cannot be decoded.
+#[derive(Debug, thiserror::Error)]
+#[error("entry {index} cannot be applied")]
+pub struct UnreadableEntry {
+    /// The entry's index in the log.
+    pub index: u64,
+    /// The decoder's error.
+    pub source: CodecError,
+}
+
+/// The position of a log's last entry. The log with the highest term and then the highest index is
+/// the newest (Raft, section 5.4.1).
+pub fn last_entry(log: &coracle_raft::Restored) -> SnapshotMark {
+    log.entries.last().map_or(log.base, |entry| SnapshotMark {
+        index: entry.index,
+        term: entry.term,
+    })
+}
+
+/// Makes the member `id` the only full member of a new `incarnation`, which must be a random text.
+///
+/// It applies the whole log, because the cluster may have acknowledged entries beyond the
+/// survivor's commit index.
+///
+/// # Errors
+///
+/// When an entry of the log cannot be decoded.
+pub fn recover(
+    id: MemberId,
+    data: Restored,
+    new_id: SurvivorId,
+    incarnation: &str,
+) -> Result<Recovery, UnreadableEntry> {
+    let Restored { store, raft: log } = data;
+    let mut store = store.unwrap_or_else(|| Store::new(StoreOptions::default()));
+    apply_log(&mut store, &log)?;
+    let before = store.view();
+    let last = last_entry(&log);
+    let mark = SnapshotMark {
+        index: last.index + 1,
+        term: log.hard_state.term.max(last.term) + 1,
+    };
+
+    let (lost, workers): (Vec<_>, Vec<_>) = MemberRecord::all(&before)
+        .into_iter()
+        .filter(|other| other.id != id && other.wants != Wants::Removed)
+        .partition(|other| other.wants.is_full());
+    remove(&mut store, mark.term, &lost);
+
+    let known = MemberRecord::find(&before, id);
+    let id = match new_id {
+        SurvivorId::Kept => id,
+        SurvivorId::First => {
+            remove(&mut store, mark.term, known.as_slice());
+            FIRST_MEMBER
+        }
+    };
+    let survivor = known.map_or(MemberRecord::voter(id), |known| MemberRecord {
+        id,
+        wants: Wants::Voter,
+        ..known
+    });
+    Ok(Recovery {
+        cluster: NewCluster::begin(store, mark, &survivor, incarnation),
+        before,
+        lost,
+        workers,
+    })
+}
+
+/// Begins a new `incarnation` from the state of a backup, which was taken at `saved_at`. Every
+/// member of the backup is removed, and a new machine becomes [`FIRST_MEMBER`].
+pub fn restore(mut store: Store, saved_at: SnapshotMark, incarnation: &str) -> NewCluster {
+    let mark = SnapshotMark {
+        index: saved_at.index + 1,
+        term: saved_at.term + 1,
+    };
+    let members = MemberRecord::all(&store.view());
+    remove(&mut store, mark.term, &members);
+    if members.is_empty() {
+        let marks = mark_unlisted_nodes(&store.view());
+        apply(&mut store, mark.term, vec![marks]);
+    }
+    NewCluster::begin(store, mark, &MemberRecord::voter(FIRST_MEMBER), incarnation)
+}
+
+impl NewCluster {
+    fn begin(
+        mut store: Store,
+        mark: SnapshotMark,
+        survivor: &MemberRecord,
+        incarnation: &str,
+    ) -> Self {
+        found_anew(&mut store, mark.term, survivor, incarnation);
+        let membership = Membership::of_voters(&[survivor.id]);
+        Self {
+            store,
+            pointer: SnapshotPointer { mark, membership },
+        }
+    }
+}
+
+/// Applies the entries that follow the log's snapshot, whether or not they are committed.
+fn apply_log(store: &mut Store, log: &coracle_raft::Restored) -> Result<(), UnreadableEntry> {
+    for entry in &log.entries {
+        let has_transactions = entry.kind == EntryKind::Normal && !entry.data.is_empty();
+        if entry.index > log.snapshot.mark.index && has_transactions {
+            let decoded = Entry::decode(&entry.data).map_err(|source| UnreadableEntry {
+                index: entry.index,
+                source,
+            })?;
+            store.apply(entry.term, &decoded);
+        }
+    }
+    Ok(())
+}
+
+fn remove(store: &mut Store, term: u64, members: &[MemberRecord]) {
+    for member in members {
+        if let Some(transaction) = member.remove(&store.view()) {
+            apply(store, term, vec![transaction]);
+        }
+    }
+}
+
+/// Marks the nodes of a cluster that cannot grow. It has no member list, so only a Node names its
+/// member.
+fn mark_unlisted_nodes(view: &View) -> Transaction {
+    // Fake nodes report no runtime handlers.
+    let nodes = view.list(&NODES, None).filter(|node| {
+        node.metadata().labels.contains_key(CONTROL_PLANE_ROLE)
+            && node.value(None)["status"]["runtimeHandlers"].is_array()
+    });
+    Transaction {
+        writes: nodes
+            .map(|node| removed_node::mark(&node.key().name))
+            .collect(),
+        ..Transaction::default()
+    }
+}
 
 /// Begins a new incarnation of the cluster with `survivor`. The caller has removed every other full
 /// member.
 ///
 /// All earlier revisions count as compacted, so clients list again. A list of members that is empty
 /// stays so.
-pub fn found_anew(store: &mut Store, term: u64, survivor: &MemberRecord, incarnation: &str) {
+fn found_anew(store: &mut Store, term: u64, survivor: &MemberRecord, incarnation: &str) {
     let view = store.view();
-    let mut entry = Entry::at(view.time());
+    let mut transactions = Vec::new();
     if !MemberRecord::all(&view).is_empty() {
-        entry.transactions.push(survivor.replace());
+        transactions.push(survivor.replace());
     }
     let mut record = ClusterRecord::of(&view);
     incarnation.clone_into(&mut record.incarnation);
-    entry.transactions.push(record.replace());
-    for result in store.apply(term, &entry) {
-        result.expect("a transaction without preconditions and deferred operations is applied");
-    }
+    transactions.push(record.replace());
+    apply(store, term, transactions);
     store.bump(REVISION_JUMP);
+}
+
+fn apply(store: &mut Store, term: u64, transactions: Vec<Transaction>) {
+    let entry = Entry {
+        transactions,
+        ..Entry::at(store.view().time())
+    };
+    for result in store.apply(term, &entry) {
+        result.expect("the preconditions are those of the newest view, and nothing else writes");
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use coracle_api::Revision;
     use coracle_base::Timestamp;
-    use coracle_raft::MemberId;
-    use coracle_store::StoreOptions;
 
     use super::*;
-    use crate::membership::members::{MEMBERS, Wants};
+    use crate::MEMBERS;
 
     fn record(id: u64, wants: Wants) -> MemberRecord {
         MemberRecord {

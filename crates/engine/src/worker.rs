@@ -1,13 +1,16 @@
 //! Workers: members outside the Raft group that run pods, and that the cluster does not trust.
 //!
-//! A full member sends a worker the objects that a [`Feed`] selects. The worker asks for everything
-//! else with a [`Call`], and the full member checks each call against its own state.
+//! A full member sends a worker the objects that a [`Feed`] selects, and the worker keeps them in a
+//! [`Mirror`]. The worker asks for everything else with a [`Call`], and the full member checks each
+//! call against its own state.
 
 mod feed;
+mod mirror;
 mod restriction;
 mod upstream;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_api::cluster::images::ImageCopy;
@@ -18,13 +21,27 @@ use coracle_store::View;
 use serde::{Deserialize, Serialize};
 
 pub use feed::{Feed, is_granted, secrets_of};
+pub use mirror::{Attempt, Batch, Links, Mirror, RETRY_WAIT, SILENCE_MAX, SavedObjects};
 pub use restriction::{
     Permitted, check_request, is_own_pod, may_dial, needs_image, receives_volume, record_copy,
 };
-pub use upstream::{Choice, Reached, Upstreams};
+pub use upstream::Upstreams;
+
+use crate::{MemberRecord, Wants};
 
 /// The version of all messages of this module. A member refuses any other.
 pub const VERSION: u8 = 1;
+/// How often a stream passes the read barrier and sends a batch, even an empty one. So a member
+/// that has lost its majority ends the stream.
+pub const CONFIRM_EVERY: Duration = Duration::from_secs(2);
+/// How long a call may take. A full member gives up a proposal after 30 seconds.
+pub const CALL_WAIT: Duration = Duration::from_secs(45);
+
+/// The record of a current worker. A full member checks this before each call and each batch,
+/// because a removed worker's name may belong to another machine.
+pub fn record_of(view: &View, id: MemberId) -> Option<MemberRecord> {
+    MemberRecord::find(view, id).filter(|record| record.wants == Wants::Worker)
+}
 
 /// One message of the stream to a worker. The first batch of a stream has all of the worker's
 /// objects.
@@ -36,6 +53,18 @@ pub enum Item {
     Delete(ObjectKey),
     /// The end of a batch, which the worker applies as a whole.
     End(Position),
+}
+
+impl Item {
+    /// The item that carries a whole object.
+    pub fn put(object: &Object) -> Self {
+        Self::Put(
+            object.key().clone(),
+            object.revision(),
+            object.attributes().clone(),
+            object.body().clone(),
+        )
+    }
 }
 
 /// The sender's state at the end of a batch.
@@ -101,19 +130,11 @@ impl ApiCall {
 }
 
 /// The objects of a worker's view as one batch, for its next start.
-pub fn items_of(view: &View) -> Vec<Item> {
-    let put = |it: &Arc<Object>| {
-        Item::Put(
-            it.key().clone(),
-            it.revision(),
-            it.attributes().clone(),
-            it.body().clone(),
-        )
-    };
+fn items_of(view: &View) -> Vec<Item> {
     view.resources()
         .iter()
         .flat_map(|resource| view.list(resource, None))
-        .map(put)
+        .map(|object| Item::put(object))
         .collect()
 }
 

@@ -14,8 +14,8 @@ use coracle_api::Revision;
 use coracle_base::Now;
 use coracle_disk::{MemoryDisk, Saving, Wal};
 use coracle_engine::{
-    ControlPlane, Input, Interrupted, MEMBERS, MemberRecord, Output, PeerMessage, ProposalId,
-    ProposalOutcome, clock_jumped,
+    ControlPlane, Input, Interrupted, MEMBERS, Output, PeerMessage, ProposalId, ProposalOutcome,
+    clock_jumped,
 };
 use coracle_peers::Peers;
 use coracle_raft::{MemberId, Membership, PersistId, ReadId, SnapshotMark};
@@ -243,11 +243,7 @@ impl ControlLoop {
             .as_ref()
             .is_none_or(|(last, known)| *last != listed || known != group)
         {
-            // The incarnation comes first, because a peer obeys a refusal without one.
-            if let Some(network) = self.peers.network() {
-                network.incarnations.set_own(self.plane.view());
-            }
-            self.peers.list(MemberRecord::all(self.plane.view()), group);
+            self.peers.follow(self.plane.view(), group);
             self.waits.listed = Some((listed, group.clone()));
         }
         // A revocation must end its requests before they can see this view.

@@ -531,7 +531,6 @@ impl Member {
         let supervisor = Arc::clone(&server.supervisor);
         let worker = Worker {
             replica: Arc::clone(&api.replica),
-            peers: Arc::clone(&process.peers),
             network: Arc::clone(network),
             keyring: Arc::clone(&process.keyring),
             supervisor: Arc::clone(&supervisor),

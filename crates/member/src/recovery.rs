@@ -10,12 +10,12 @@ use coracle_api::resources::PERSISTENT_VOLUMES;
 use coracle_api::storage::attribute;
 use coracle_credentials::tls::random_token;
 use coracle_disk::{DataDirectory, LogFile, MARK, Remedy, begin_anew, lock};
-use coracle_engine::{MemberRecord, Wants, found_anew};
+use coracle_engine::recovery::{self, NewCluster, SurvivorId, UnreadableEntry};
+use coracle_engine::{MemberRecord, Restored};
 use coracle_node_driver::volumes;
-use coracle_peers::removal;
-use coracle_raft::{EntryKind, MemberId, Membership, Restored, SnapshotMark, SnapshotPointer};
+use coracle_raft::MemberId;
 use coracle_replica::{Error, ErrorKind};
-use coracle_store::{Entry, Store, StoreOptions, View};
+use coracle_store::{StoreOptions, View};
 
 use crate::restart;
 
@@ -69,8 +69,7 @@ struct Survivor {
     id: MemberId,
     directory: DataDirectory,
     log: LogFile,
-    store: Option<Store>,
-    raft: Restored,
+    data: Restored,
 }
 
 /// Turns a data directory into a cluster with one full member. Recovery applies the whole log and
@@ -95,8 +94,7 @@ pub struct Recovery {
     /// The survivor's subdirectory; empty unless several members share the directory.
     folder: String,
     log: LogFile,
-    store: Store,
-    pointer: SnapshotPointer,
+    cluster: NewCluster,
     /// The names of the survivor's volumes.
     volumes: Vec<String>,
     outcome: Recovered,
@@ -132,7 +130,10 @@ impl Recovery {
         if let Some(member) = member {
             survivors.retain(|survivor| survivor.id.0 == member);
         }
-        let newest = survivors.into_iter().max_by_key(Survivor::last);
+        let newest = survivors.into_iter().max_by_key(|survivor| {
+            let last = recovery::last_entry(&survivor.data.raft);
+            (last.term, last.index)
+        });
         let none = || {
             Error::new(
                 ErrorKind::Invalid,
@@ -157,8 +158,7 @@ impl Recovery {
             whole,
             folder,
             mut log,
-            store,
-            pointer,
+            cluster: NewCluster { store, pointer },
             volumes,
             mut outcome,
         } = self;
@@ -195,28 +195,14 @@ fn read(whole: &DataDirectory, folder: &str) -> Result<Survivor, Error> {
         Error::new(ErrorKind::Corrupt, message)
             .because(Remedy::Replace.after("its log is missing or empty"))
     };
-    let (id, coracle_engine::Restored { store, raft }) =
-        opened.member.zip(opened.restored).ok_or_else(nothing)?;
+    let (id, data) = opened.member.zip(opened.restored).ok_or_else(nothing)?;
     Ok(Survivor {
         folder: folder.to_owned(),
         id,
         log: opened.log,
-        store,
-        raft,
+        data,
         directory,
     })
-}
-
-impl Survivor {
-    /// Term and index of the last entry: the log whose last entry has the highest is the newest
-    /// (Raft, section 5.4.1).
-    fn last(&self) -> (u64, u64) {
-        let base = (self.raft.base.term, self.raft.base.index);
-        self.raft
-            .entries
-            .last()
-            .map_or(base, |entry| (entry.term, entry.index))
-    }
 }
 
 /// Applies all that the survivor's log has, and removes the other full members.
@@ -225,79 +211,51 @@ fn plan(
     survivor: Survivor,
     unreadable: Vec<String>,
 ) -> Result<Recovery, Error> {
-    let (last_term, index) = survivor.last();
     let Survivor {
         folder,
         directory,
         log,
-        store,
-        raft,
+        data,
         id,
     } = survivor;
-    let mut store = store.unwrap_or_else(|| Store::new(StoreOptions::default()));
-    for entry in raft
-        .entries
+    let last = recovery::last_entry(&data.raft);
+    let commit = data
+        .raft
+        .hard_state
+        .commit
+        .max(data.raft.snapshot.mark.index);
+    let new_id = if folder.is_empty() {
+        SurvivorId::Kept
+    } else {
+        SurvivorId::First
+    };
+    let corrupt = |UnreadableEntry { index, source }| {
+        let path = directory.path().display();
+        let message = format!("entry {index} of {path} cannot be applied");
+        Error::new(ErrorKind::Corrupt, message).because(Remedy::Replace.after(source))
+    };
+    let recovery::Recovery {
+        cluster,
+        before,
+        lost,
+        workers,
+    } = recovery::recover(id, data, new_id, &random_token()?).map_err(corrupt)?;
+    let volumes = MemberRecord::find(&before, id)
         .iter()
-        .filter(|entry| entry.index > raft.snapshot.mark.index)
-    {
-        if entry.kind == EntryKind::Normal && !entry.data.is_empty() {
-            let unreadable = |source| {
-                let message = format!(
-                    "entry {} of {} cannot be applied",
-                    entry.index,
-                    directory.path().display()
-                );
-                Error::new(ErrorKind::Corrupt, message).because(Remedy::Replace.after(source))
-            };
-            store.apply(entry.term, &Entry::decode(&entry.data).map_err(unreadable)?);
-        }
-    }
-    let view = store.view();
-    let term = raft.hard_state.term.max(last_term) + 1;
-    let known = MemberRecord::find(&view, id);
-    let others = MemberRecord::all(&view)
-        .into_iter()
-        .filter(|other| other.id != id && other.wants != Wants::Removed);
-    let (lost, workers): (Vec<_>, Vec<_>) = others.partition(|other| other.wants.is_full());
-    removal::remove_offline(&mut store, term, &lost);
-    // A machine's own member keeps its id. The survivor of a shared directory becomes member 1, so
-    // its old self is removed, too.
-    let mut first = id;
-    if !folder.is_empty() {
-        first = MemberId(1);
-        removal::remove_offline(&mut store, term, known.as_slice());
-    }
-    let volumes = known
-        .iter()
-        .flat_map(|known| view.indexed(&PERSISTENT_VOLUMES, attribute::NODE, &known.name));
-    let volumes = volumes
+        .flat_map(|own| before.indexed(&PERSISTENT_VOLUMES, attribute::NODE, &own.name))
         .map(|volume| volume.key().name.to_string())
         .collect();
-    let record = known.map_or(MemberRecord::voter(first), |known| MemberRecord {
-        id: first,
-        wants: Wants::Voter,
-        ..known
-    });
-    found_anew(&mut store, term, &record, &random_token()?);
-    let mark = SnapshotMark {
-        index: index + 1,
-        term,
-    };
-    let pointer = SnapshotPointer {
-        mark,
-        membership: Membership::of_voters(&[first]),
-    };
     let outcome = Recovered {
         member: id.0,
-        index,
-        term: last_term,
-        commit: raft.hard_state.commit.max(raft.snapshot.mark.index),
-        time: view.time().rfc3339(),
-        revision: store.view().revision().0,
+        index: last.index,
+        term: last.term,
+        commit,
+        time: before.time().rfc3339(),
+        revision: cluster.store.view().revision().0,
         aside: None,
         unreadable,
-        stranded: claims_on(&view, &lost),
-        stranded_images: images_only_on(&view, &lost),
+        stranded: claims_on(&before, &lost),
+        stranded_images: images_only_on(&before, &lost),
         removed: lost.into_iter().map(|member| member.name).collect(),
         workers: workers.into_iter().map(|worker| worker.name).collect(),
     };
@@ -305,8 +263,7 @@ fn plan(
         whole,
         folder,
         log,
-        store,
-        pointer,
+        cluster,
         volumes,
         outcome,
     })

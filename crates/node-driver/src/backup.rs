@@ -21,8 +21,9 @@ use coracle_disk::{
     BackupContents, BackupHead, BackupKey, BackupPieces, BackupSections, BackupSource,
     DataDirectory, NewFile, begin_anew, check_vacant, create_whole, read_backup,
 };
-use coracle_engine::{ClusterRecord, MemberRecord, found_anew};
-use coracle_raft::{MemberId, Membership, SnapshotMark, SnapshotPointer};
+use coracle_engine::ClusterRecord;
+use coracle_engine::recovery::{self, NewCluster};
+use coracle_raft::SnapshotMark;
 use coracle_replica::{Error, ErrorKind};
 use coracle_store::{Entry, Store, StoreOptions, Transaction, View, Write};
 use serde_json::Value;
@@ -35,9 +36,6 @@ use crate::images::{IMAGE_BYTES_MAX, ImageDirectory};
 use crate::volumes::{
     archive, {self},
 };
-
-/// The id of a restored cluster's only member.
-const FIRST: MemberId = MemberId(1);
 
 /// A summary of a verified backup.
 ///
@@ -328,28 +326,13 @@ fn point_volumes(store: &mut Store, term: u64, restored: &[Part], directory: &Pa
     }
 }
 
-fn build(
-    directory: &DataDirectory,
-    contents: &BackupContents,
-    mut store: Store,
-) -> Result<(), Error> {
+fn build(directory: &DataDirectory, contents: &BackupContents, store: Store) -> Result<(), Error> {
     let mut log = coracle_disk::lock(directory)?;
-    let term = contents.term + 1;
-    coracle_peers::removal::remove_all_offline(&mut store, term);
-    found_anew(
-        &mut store,
-        term,
-        &MemberRecord::voter(FIRST),
-        &random_token()?,
-    );
-    let mark = SnapshotMark {
-        index: contents.index + 1,
-        term,
+    let saved_at = SnapshotMark {
+        index: contents.index,
+        term: contents.term,
     };
-    let pointer = SnapshotPointer {
-        mark,
-        membership: Membership::of_voters(&[FIRST]),
-    };
+    let NewCluster { store, pointer } = recovery::restore(store, saved_at, &random_token()?);
     begin_anew(directory, &mut log, pointer, &store.view().snapshot())?;
     Identity::restore(directory, &contents.identity)
 }

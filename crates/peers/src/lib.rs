@@ -16,7 +16,6 @@ pub mod bulk;
 pub mod credentials;
 pub mod frame;
 mod idle;
-mod incarnations;
 pub mod join;
 mod network;
 mod paths;
@@ -37,10 +36,11 @@ use std::sync::{Arc, OnceLock, RwLock};
 use std::time::Duration;
 
 use coracle_apiserver::NodeUsage;
-use coracle_engine::{Input, MemberRecord, PeerMessage};
+use coracle_engine::{Input, PeerMessage};
 use coracle_network::traffic::ServiceTraffic;
 use coracle_raft::{MemberId, Membership, Status};
 use coracle_replica::inbox::{Message, SentSnapshot};
+use coracle_store::View;
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot};
@@ -157,13 +157,10 @@ impl Peers {
         self.network.get()
     }
 
-    /// The list of members is this now, and so is Raft's configuration.
-    pub fn list(&self, records: Vec<MemberRecord>, group: &Membership) {
+    /// Takes the member list and the Raft group of this process's member, after either has changed.
+    pub fn follow(&self, view: &View, group: &Membership) {
         if let Some(network) = self.network.get() {
-            network.roster.forget_pruned(&records);
-            network.roster.update(records);
-            network.roster.regroup(group.members());
-            network.connect_ahead();
+            network.relist(|roster| roster.follow(view, group));
         }
     }
 

@@ -2,8 +2,8 @@
 //! those that others open to this one.
 //!
 //! A connection carries messages one way, so that two members that reach each other have two. The
-//! network drops messages that it cannot send at once, which Raft tolerates. This module decides
-//! nothing.
+//! network drops messages that it cannot send at once, which Raft tolerates. The [`Roster`]
+//! decides whom to admit, and what a refusal means.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
+use coracle_engine::membership::{Rejection, Roster, Verdict, Welcome};
 use coracle_engine::{Input, PEER_MESSAGE_BYTES_MAX, PeerMessage};
 use coracle_raft::MemberId;
 use coracle_replica::metrics::PeerTraffic;
@@ -33,9 +34,8 @@ use super::credentials::{
     BULK, CONTROL, Credentials, PATH, {self},
 };
 use super::frame;
-use super::incarnations::Incarnations;
 use super::paths::{Path, Paths, Transport};
-use super::roster::{Roster, Verdict};
+use super::roster::SharedRoster;
 
 /// The version of the peer protocol. Two members use the lower of their versions.
 const PROTOCOL: u32 = 1;
@@ -92,24 +92,10 @@ struct Hello {
 
 /// The answer to a greeting.
 #[derive(Debug, Deserialize, Serialize)]
-struct Welcome {
+struct HelloReply {
     protocol: u32,
-    /// The reason for a refusal.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    refused: Option<Refused>,
-    /// The incarnation of the answering member. `None`: it has no state yet, or runs an earlier
-    /// version.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    incarnation: Option<String>,
-}
-
-/// Why a peer refuses a member.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
-pub(super) enum Refused {
-    /// It was removed from the cluster.
-    Removed,
-    /// The peer does not know the member, at least not yet.
-    Unknown,
+    #[serde(flatten)]
+    welcome: Welcome,
 }
 
 /// How the members on other machines are reached.
@@ -118,8 +104,7 @@ pub struct Network {
     this: Weak<Self>,
     pub me: MemberId,
     pub credentials: Credentials,
-    pub roster: Arc<Roster>,
-    pub incarnations: Incarnations,
+    pub roster: Arc<SharedRoster>,
     pub traffic: PeerTraffic,
     /// The port that this member listens at.
     port: u16,
@@ -164,7 +149,7 @@ struct LinkState {
 #[derive(Debug)]
 pub(super) enum Failure {
     Io(io::Error),
-    Refused(Refused),
+    Refused(Rejection),
 }
 
 impl From<io::Error> for Failure {
@@ -187,7 +172,6 @@ impl Network {
             me,
             credentials,
             roster: Arc::default(),
-            incarnations: Incarnations::default(),
             traffic: PeerTraffic::default(),
             idle: super::idle::IdleConnections::default(),
             port,
@@ -268,6 +252,13 @@ impl Network {
         link.state.up.load(Ordering::Acquire) && link.queue.try_send(message).is_ok()
     }
 
+    /// Gives the roster a new member list, and connects to its new members.
+    pub(crate) fn relist(&self, change: impl FnOnce(&mut Roster)) {
+        self.roster.change(change);
+        self.roster.forget_pruned_hints();
+        self.connect_ahead();
+    }
+
     /// Connects to possible voters in advance, so that an election does not wait for a connection.
     /// No message of Raft goes to a worker, so only such a connection shows whether it answers.
     pub(super) fn connect_ahead(&self) {
@@ -342,7 +333,7 @@ impl Network {
     /// Whether a full member was of another incarnation at its last greeting. A worker's claim does
     /// not count.
     pub(crate) fn is_separate(&self, member: MemberId) -> bool {
-        self.roster.is_full(member) && self.incarnations.other_of(member).is_some()
+        self.roster.read(|roster| roster.is_separate(member))
     }
 
     /// The connected members.
@@ -474,9 +465,7 @@ impl Network {
                         self.tell(Input::Gone(to)).await;
                     }
                 }
-                // A recovered member counts all others as removed, although they may be a healthy
-                // majority.
-                Err(Failure::Refused(_)) if self.is_separate(to) => {
+                Err(Failure::Refused(Rejection::Separate)) => {
                     if !std::mem::replace(&mut was_separate, true) {
                         let name = self.roster.name(to);
                         tracing::warn!(
@@ -486,12 +475,11 @@ impl Network {
                     *state.failure.lock().expect(UNBROKEN) = None;
                     wait = SEPARATE_RETRY;
                 }
-                // A worker or a stolen machine could otherwise stop every member.
-                Err(Failure::Refused(Refused::Removed)) if self.roster.is_full(to) => {
+                Err(Failure::Refused(Rejection::Removed)) => {
                     self.tell(Input::Peer(to, PeerMessage::Removed)).await;
                 }
-                Err(Failure::Refused(refused)) => {
-                    tracing::debug!(?to, ?refused, "another member refuses this one");
+                Err(Failure::Refused(Rejection::Unknown)) => {
+                    tracing::debug!(?to, "another member refuses this one");
                     let address = self
                         .roster
                         .addresses(to)
@@ -520,7 +508,7 @@ impl Network {
         }
         self.links.lock().expect(UNBROKEN).remove(&to);
         self.paths.set(to, Path::Direct);
-        self.incarnations.set_peer(to, None);
+        self.roster.change(|roster| roster.forget_welcome(to));
     }
 
     /// A direct control connection to replace one on another path. It never returns while the path
@@ -578,16 +566,15 @@ impl Network {
                 },
             )
             .await?;
-            frame::greeting::<Welcome>(&mut stream).await
+            frame::greeting::<HelloReply>(&mut stream).await
         };
-        let welcome = timeout(GREETING_WAIT, greeting)
+        let reply = timeout(GREETING_WAIT, greeting)
             .await
             .map_err(|_| late())??;
-        self.incarnations.set_peer(to, welcome.incarnation);
-        match welcome.refused {
-            None => Ok(stream),
-            Some(refused) => Err(Failure::Refused(refused)),
-        }
+        self.roster
+            .change(|roster| roster.take_welcome(to, reply.welcome))
+            .map_err(Failure::Refused)?;
+        Ok(stream)
     }
 
     pub(super) async fn connect_at(
@@ -651,9 +638,7 @@ impl Network {
             if let Either::Left(socket) = stream.get_ref().0 {
                 end_when_gone(socket);
             }
-            if connection.alpn_protocol() == Some(PATH)
-                && matches!(verdict, Verdict::Known | Verdict::Leaving)
-            {
+            if connection.alpn_protocol() == Some(PATH) && verdict.may_connect() {
                 if let Err(error) = self.serve_path(id, stream).await {
                     tracing::debug!(member = id.0, %error, "a callback or a relayed connection ended");
                 }
@@ -668,24 +653,18 @@ impl Network {
         else {
             return;
         };
-        let refused = match verdict {
-            Verdict::Known | Verdict::Leaving => None,
-            Verdict::Removed => Some(Refused::Removed),
-            Verdict::Unknown => Some(Refused::Unknown),
-        };
-        let welcome = Welcome {
+        let reply = HelloReply {
             protocol: PROTOCOL.min(hello.protocol),
-            refused,
-            incarnation: self.incarnations.own(),
+            welcome: self.roster.read(|roster| roster.welcome(verdict)),
         };
-        if timeout(GREETING_WAIT, frame::greet(&mut stream, &welcome))
+        if timeout(GREETING_WAIT, frame::greet(&mut stream, &reply))
             .await
             .is_err()
         {
             return;
         }
-        if let Some(refused) = refused {
-            tracing::warn!(member = id.0, %from, ?refused, "a member was not let in");
+        if !verdict.may_connect() {
+            tracing::warn!(member = id.0, %from, refused = ?verdict, "a member was not let in");
             let _ = stream.shutdown().await;
             return;
         }
@@ -755,35 +734,18 @@ impl Network {
                     tracing::warn!(member = from.0, %damage, "a message of another member cannot be read");
                     io::Error::new(io::ErrorKind::InvalidData, damage.to_string())
                 })?;
-                let verdict = self.roster.verdict(from, identity);
-                if verdict == Verdict::Known
-                    || (verdict == Verdict::Leaving && is_part_of_leaving(&message))
-                {
+                if self.roster.verdict(from, identity).may_send(&message) {
                     self.tell(Input::Peer(from, message)).await;
                 }
             }
         };
-        let out = |roster: &Roster| {
-            !matches!(
-                roster.verdict(from, identity),
-                Verdict::Known | Verdict::Leaving
-            )
-        };
+        let out = |roster: &Roster| !roster.verdict(from, identity).may_connect();
         tokio::select! {
             ended = alive => ended,
             ended = messages => ended,
             () = self.roster.until(out) => Err(no_member()),
         }
     }
-}
-
-/// Whether a removed member may still send this message. Raft needs its vote and its responses
-/// until the group has dropped it.
-fn is_part_of_leaving(message: &PeerMessage) -> bool {
-    matches!(
-        message,
-        PeerMessage::Raft(_) | PeerMessage::Forwarded { .. } | PeerMessage::Declined { .. }
-    )
 }
 
 fn no_member() -> io::Error {

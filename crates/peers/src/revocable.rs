@@ -9,7 +9,7 @@ use std::task::{Context, Poll};
 use coracle_raft::MemberId;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use super::roster::Roster;
+use super::roster::SharedRoster;
 
 type Removal = Pin<Box<dyn Future<Output = ()> + Send>>;
 
@@ -24,7 +24,7 @@ pub(super) struct Revocable<S> {
 
 impl<S> Revocable<S> {
     /// A connection to or from a member.
-    pub(super) fn new(stream: S, member: MemberId, roster: &Arc<Roster>) -> Self {
+    pub(super) fn new(stream: S, member: MemberId, roster: &Arc<SharedRoster>) -> Self {
         let removal = || -> Removal {
             let roster = Arc::clone(roster);
             Box::pin(async move { roster.until(|roster| !roster.belongs(member)).await })

@@ -1,11 +1,12 @@
-//! This member's knowledge of its peers: which to admit, and their addresses.
+//! This member's [`Roster`], shared between its connections, and the addresses of its peers.
 //!
-//! The replicated list is authoritative. Addresses are hints, learned from connecting peers.
+//! The roster decides whom to admit. Addresses are only hints, learned from connecting peers.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::RwLock;
 
+use coracle_engine::membership::{Roster, Verdict};
 use coracle_engine::{MemberRecord, Wants};
 use coracle_raft::MemberId;
 use tokio::sync::watch;
@@ -17,132 +18,69 @@ const HINT_BYTES_MAX: usize = 300;
 /// Why locks are not poisoned.
 const UNBROKEN: &str = "nothing panics while it holds the lock";
 
-/// The standing of a member that presents a certificate.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Verdict {
-    /// It belongs to the cluster.
-    Known,
-    /// The member is removed but still in the Raft group. Peers accept only the messages that
-    /// complete its removal.
-    Leaving,
-    /// It belonged to it.
-    Removed,
-    /// The list lacks the member, or has another key for it.
-    Unknown,
-}
-
-/// The members.
+/// A [`Roster`] whose changes tasks can wait for, with the address hints of its members.
 #[derive(Debug, Default)]
-pub struct Roster {
-    records: RwLock<BTreeMap<MemberId, MemberRecord>>,
+pub struct SharedRoster {
+    roster: RwLock<Roster>,
     hints: RwLock<BTreeMap<MemberId, Vec<String>>>,
-    /// The members of Raft's configuration; `None` until this member's log has said it.
-    group: RwLock<Option<Vec<MemberId>>>,
     /// Tells of every change of the list and of the group.
     changed: watch::Sender<()>,
 }
 
-impl Roster {
-    /// Merges in the stored list. Other records stay, because a lagging state knows less than the
-    /// member that admitted this one.
-    pub fn update(&self, list: Vec<MemberRecord>) {
-        let mut records = self.records.write().expect(UNBROKEN);
-        for record in list {
-            // A removed member never returns.
-            if records
-                .get(&record.id)
-                .is_none_or(|known| known.wants != Wants::Removed)
-            {
-                records.insert(record.id, record);
-            }
-        }
-        drop(records);
-        self.changed.send_replace(());
+impl SharedRoster {
+    /// Reads the roster. `read` must take no other lock.
+    pub(crate) fn read<T>(&self, read: impl FnOnce(&Roster) -> T) -> T {
+        read(&self.roster.read().expect(UNBROKEN))
     }
 
-    /// Takes note of the records that the cluster has pruned from its stored list.
-    ///
-    /// Ids only rise, so a list that has a higher id is no older than a record that it lacks. This
-    /// member may have slept through that removal. So the record first counts as removed, which
-    /// closes its connections, and goes with the next list.
-    pub(crate) fn forget_pruned(&self, list: &[MemberRecord]) {
-        let listed: BTreeSet<MemberId> = list.iter().map(|record| record.id).collect();
-        let is_pruned = |id: &MemberId| {
-            listed.last().is_some_and(|highest| id < highest) && !listed.contains(id)
-        };
-        let mut records = self.records.write().expect(UNBROKEN);
-        records.retain(|id, record| !(is_pruned(id) && record.wants == Wants::Removed));
-        for record in records.values_mut().filter(|record| is_pruned(&record.id)) {
-            record.wants = Wants::Removed;
-        }
-        drop(records);
+    /// Changes the roster, and wakes the tasks in [`Self::until`].
+    pub(crate) fn change<T>(&self, change: impl FnOnce(&mut Roster) -> T) -> T {
+        let result = change(&mut self.roster.write().expect(UNBROKEN));
+        self.changed.send_replace(());
+        result
+    }
+
+    /// Drops the hints of the members that the cluster has pruned from its list.
+    pub(crate) fn forget_pruned_hints(&self) {
+        let known: Vec<MemberId> = self.read(|roster| roster.records().map(|it| it.id).collect());
+        // A member with a higher id may have joined after this member's list.
+        let is_newer = |id: &MemberId| known.last().is_none_or(|highest| id > highest);
         self.hints
             .write()
             .expect(UNBROKEN)
-            .retain(|id, _| !is_pruned(id));
-        self.changed.send_replace(());
+            .retain(|id, _| known.binary_search(id).is_ok() || is_newer(id));
     }
 
-    /// Consensus' group has these members; none where this member has only just joined.
+    /// See [`Roster::update`].
+    pub fn update(&self, list: Vec<MemberRecord>) {
+        self.change(|roster| roster.update(list));
+    }
+
+    /// See [`Roster::regroup`].
     pub fn regroup(&self, members: Vec<MemberId>) {
-        *self.group.write().expect(UNBROKEN) = Some(members).filter(|members| !members.is_empty());
-        self.changed.send_replace(());
+        self.change(|roster| roster.regroup(members));
     }
 
     /// Waits until the roster meets a condition.
-    pub(crate) async fn until(&self, holds: impl Fn(&Self) -> bool) {
+    pub(crate) async fn until(&self, holds: impl Fn(&Roster) -> bool) {
         let mut changed = self.changed.subscribe();
         // The sender lives as long as `self`.
-        while !holds(self) && changed.changed().await.is_ok() {}
+        while !self.read(&holds) && changed.changed().await.is_ok() {}
     }
 
-    /// Whether a member with this key is let in.
+    /// See [`Roster::verdict`].
     pub(crate) fn verdict(&self, id: MemberId, identity: &str) -> Verdict {
-        match self.records.read().expect(UNBROKEN).get(&id) {
-            Some(record) if record.wants == Wants::Removed => {
-                match &*self.group.read().expect(UNBROKEN) {
-                    Some(group) if !group.contains(&id) => Verdict::Removed,
-                    Some(_) if record.identity == identity => Verdict::Leaving,
-                    _ => Verdict::Unknown,
-                }
-            }
-            Some(record) if record.identity == identity => Verdict::Known,
-            _ => Verdict::Unknown,
-        }
+        self.read(|roster| roster.verdict(id, identity))
     }
 
-    /// Whether the list has a member that was not removed.
-    pub(crate) fn belongs(&self, id: MemberId) -> bool {
-        self.records
-            .read()
-            .expect(UNBROKEN)
-            .get(&id)
-            .is_some_and(|record| record.wants != Wants::Removed)
-    }
-
-    /// Whether a member is trusted: it is listed, not removed, and no worker.
+    /// See [`Roster::is_full`].
     pub fn is_full(&self, id: MemberId) -> bool {
-        self.records
-            .read()
-            .expect(UNBROKEN)
-            .get(&id)
-            .is_some_and(|record| record.wants.is_full())
+        self.read(|roster| roster.is_full(id))
     }
 
-    /// Whether a member is gone for good: it was removed, and consensus does not need it any more.
+    /// See [`Roster::is_removed`].
     pub(crate) fn is_removed(&self, id: MemberId) -> bool {
-        let removed = |record: &MemberRecord| record.wants == Wants::Removed;
-        self.records
-            .read()
-            .expect(UNBROKEN)
-            .get(&id)
-            .is_some_and(removed)
-            && self
-                .group
-                .read()
-                .expect(UNBROKEN)
-                .as_ref()
-                .is_some_and(|group| !group.contains(&id))
+        self.read(|roster| roster.is_removed(id))
     }
 
     /// A member was seen at an address.
@@ -171,14 +109,10 @@ impl Roster {
             .get(&id)
             .cloned()
             .unwrap_or_default();
-        let records = self.records.read().expect(UNBROKEN);
-        for address in records
-            .get(&id)
-            .into_iter()
-            .flat_map(|record| &record.addresses)
-        {
-            if !addresses.contains(address) {
-                addresses.push(address.clone());
+        let listed = self.read(|roster| Some(roster.record(id)?.addresses.clone()));
+        for address in listed.unwrap_or_default() {
+            if !addresses.contains(&address) {
+                addresses.push(address);
             }
         }
         addresses
@@ -186,20 +120,12 @@ impl Roster {
 
     /// The list, as far as this member knows it.
     pub fn records(&self) -> Vec<MemberRecord> {
-        self.records
-            .read()
-            .expect(UNBROKEN)
-            .values()
-            .cloned()
-            .collect()
+        self.read(|roster| roster.records().cloned().collect())
     }
 
-    /// A member's name, for messages to users.
+    /// See [`Roster::name`].
     pub fn name(&self, id: MemberId) -> String {
-        let records = self.records.read().expect(UNBROKEN);
-        records
-            .get(&id)
-            .map_or_else(|| format!("member {}", id.0), |record| record.name.clone())
+        self.read(|roster| roster.name(id))
     }
 
     /// The name of a member's machine, and the port that the member was last known to listen at.
@@ -208,41 +134,29 @@ impl Roster {
             .addresses(id)
             .iter()
             .find_map(|address| address.rsplit_once(':')?.1.parse().ok())?;
-        let records = self.records.read().expect(UNBROKEN);
-        records
-            .get(&id)
-            .map(|record| (id, record.name.clone(), port))
+        let name = self.read(|roster| Some(roster.record(id)?.name.clone()))?;
+        Some((id, name, port))
     }
 
     /// At most `most` other possible voters, to connect to in advance.
     pub(crate) fn electorate(&self, me: MemberId, most: usize) -> Vec<MemberId> {
-        let records = self.records.read().expect(UNBROKEN);
-        let votes = |record: &&MemberRecord| record.id != me && record.wants.is_full();
-        records
-            .values()
-            .filter(votes)
-            .map(|record| record.id)
-            .take(most)
-            .collect()
+        self.read(|roster| {
+            let others = roster.full_members().filter(|id| *id != me);
+            others.take(most).collect()
+        })
     }
 
     /// All others that are in the cluster.
     pub(crate) fn others(&self, me: MemberId) -> Vec<MemberId> {
-        let records = self.records.read().expect(UNBROKEN);
         let other = |record: &&MemberRecord| record.id != me && record.wants != Wants::Removed;
-        records
-            .values()
-            .filter(other)
-            .map(|record| record.id)
-            .collect()
+        self.read(|roster| roster.records().filter(other).map(|it| it.id).collect())
     }
 
     /// The member whose node has this name.
     pub(crate) fn of_node(&self, node: &str) -> Option<MemberId> {
-        let records = self.records.read().expect(UNBROKEN);
         let of_node =
             |record: &&MemberRecord| record.wants != Wants::Removed && record.name == node;
-        records.values().find(of_node).map(|record| record.id)
+        self.read(|roster| roster.records().find(of_node).map(|record| record.id))
     }
 }
 
@@ -262,7 +176,7 @@ mod tests {
 
     #[test]
     fn only_members_with_their_own_key_are_let_in() {
-        let roster = Roster::default();
+        let roster = SharedRoster::default();
         assert_eq!(roster.verdict(MemberId(1), "key 1"), Verdict::Unknown);
         roster.update(vec![record(1, Wants::Auto), record(2, Wants::Removed)]);
         roster.update(Vec::new());
@@ -282,7 +196,7 @@ mod tests {
 
     #[test]
     fn who_is_removed_is_heard_until_consensus_goes_on_without_it() {
-        let roster = Roster::default();
+        let roster = SharedRoster::default();
         roster.update(vec![record(1, Wants::Auto), record(2, Wants::Removed)]);
         assert_eq!(
             roster.verdict(MemberId(2), "key 2"),
@@ -292,39 +206,15 @@ mod tests {
         roster.regroup(vec![MemberId(1), MemberId(2)]);
         assert_eq!(roster.verdict(MemberId(2), "key 2"), Verdict::Leaving);
         assert_eq!(roster.verdict(MemberId(2), "key 1"), Verdict::Unknown);
-        assert!(!roster.belongs(MemberId(2)) && !roster.is_removed(MemberId(2)));
+        assert!(!roster.read(|it| it.belongs(MemberId(2))) && !roster.is_removed(MemberId(2)));
         roster.regroup(vec![MemberId(1)]);
         assert_eq!(roster.verdict(MemberId(2), "key 2"), Verdict::Removed);
         assert!(roster.is_removed(MemberId(2)));
     }
 
     #[test]
-    fn a_member_whose_record_was_pruned_is_refused_even_if_its_removal_was_missed() {
-        let roster = Roster::default();
-        roster.update(vec![
-            record(1, Wants::Auto),
-            record(2, Wants::Worker),
-            record(4, Wants::Worker),
-        ]);
-        roster.regroup(vec![MemberId(1)]);
-        let list = [record(1, Wants::Auto), record(3, Wants::Removed)];
-        roster.forget_pruned(&list);
-        assert_eq!(roster.verdict(MemberId(2), "key 2"), Verdict::Removed);
-        assert_eq!(
-            roster.verdict(MemberId(4), "key 4"),
-            Verdict::Known,
-            "it joined after that list"
-        );
-        roster.forget_pruned(&list);
-        assert_eq!(
-            roster.records(),
-            [record(1, Wants::Auto), record(4, Wants::Worker)]
-        );
-    }
-
-    #[test]
     fn the_address_that_was_seen_last_is_tried_first() {
-        let roster = Roster::default();
+        let roster = SharedRoster::default();
         roster.update(vec![record(1, Wants::Auto)]);
         for port in 1..=10 {
             roster.saw(MemberId(1), SocketAddr::from(([198, 51, 100, 1], port)));

@@ -15,22 +15,20 @@ use coracle_base::wire;
 use coracle_credentials::keyring::Keyring;
 use coracle_disk::DataDirectory;
 use coracle_engine::worker::{
-    Call, Choice, Item, Position, Reached, Upstreams, VERSION, changes_of, items_of,
+    CALL_WAIT, Call, Links, Mirror, RETRY_WAIT, SILENCE_MAX, SavedObjects, VERSION,
 };
-use coracle_engine::{
-    Input, MEMBERS, MemberRecord, PeerMessage, Published as _, QuorumLoss, unavailable,
-};
+use coracle_engine::{Input, PeerMessage, Published as _, unavailable};
 use coracle_network::Unanswered;
-use coracle_raft::{MemberId, Membership};
+use coracle_raft::MemberId;
 use coracle_replica::inbox::{Inbox, Message};
 use coracle_replica::replica::{Publisher, Replica};
 use coracle_replica::supervisor::Supervisor;
-use coracle_store::{Store, StoreOptions, View};
+use coracle_store::View;
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
-use crate::{Network, Peers, frame};
+use crate::{Network, frame};
 
 /// The routes of a worker: its stream of objects, its calls, and its pods' connections to the API
 /// server.
@@ -46,25 +44,15 @@ pub type Reply = (Revision, Result<Bytes, Bytes>);
 /// The sealed file with the worker's objects, for a start without the cluster. `keys rotate` covers
 /// this folder.
 const FILE: &str = "snapshots/worker";
-/// The sealed file with the worker's [`Upstreams`].
+/// The sealed file with the worker's [`Mirror::upstreams`].
 const UPSTREAMS_FILE: &str = "snapshots/worker-upstreams";
 /// The least time between two writes of the objects.
 const SAVE_EVERY: Duration = Duration::from_secs(2);
-/// How long a stream may be silent. A full member sends a batch every two seconds.
-const SILENCE_MAX: Duration = Duration::from_secs(6);
-/// How long the worker looks for a full member before its calls fail at once.
-const SEARCH_WAIT: Duration = Duration::from_secs(3);
-const RETRY: Duration = Duration::from_millis(200);
-/// How long a call may take. A full member gives up a proposal after 30 seconds.
-const CALL_WAIT: Duration = Duration::from_secs(45);
-/// The bytes of the watch window and of the typed cache. No client watches a worker.
-const KEPT_BYTES_MAX: usize = 8 << 20;
 
 /// The loop of a worker.
 #[expect(missing_debug_implementations, reason = "it holds the worker's keys")]
 pub struct Worker {
     pub replica: Arc<Replica>,
-    pub peers: Arc<Peers>,
     pub network: Arc<Network>,
     pub keyring: Arc<Keyring>,
     pub supervisor: Arc<Supervisor>,
@@ -88,68 +76,40 @@ impl Worker {
 
     /// Follows one full member after another.
     async fn follow(&self, publisher: &Publisher) {
-        let mut store = self.load();
-        let mut heard = Instant::now();
-        let mut told = String::new();
-        let mut upstreams: Upstreams = self.read_saved(UPSTREAMS_FILE).unwrap_or_default();
-        let mut reported = Vec::new();
-        self.network.incarnations.set_own(&store.view());
-        self.list(self.network.roster.records());
-        // Workers begin with different members, so that they share the load.
-        for turn in self.network.me.0 as usize..usize::MAX {
-            let members = self.network.roster.electorate(self.network.me, usize::MAX);
-            let Choice {
-                members: reached,
-                rejected,
-            } = upstreams.choose(&self.connected(&members), heard.elapsed());
-            if rejected != reported {
-                for id in &rejected {
-                    self.report_rejection(*id);
-                }
-                reported = rejected;
+        let objects = self.read_saved(FILE);
+        let upstreams = self.read_saved(UPSTREAMS_FILE).unwrap_or_default();
+        let mut mirror = Mirror::new(self.replica.now(), self.network.me, objects, upstreams);
+        self.network
+            .relist(|roster| roster.resume_mirror(&mirror.view()));
+        let mut last_error = String::new();
+        loop {
+            let now = self.replica.now().mono;
+            let attempt = self.with_links(|links| mirror.choose(now, links));
+            for id in attempt.rejected {
+                self.report_rejection(id);
             }
-            if let Some(member) = turn.checked_rem(reached.len()).map(|index| reached[index]) {
-                let Err(error) = self
-                    .mirror(member, &mut store, &mut upstreams, publisher)
-                    .await;
-                if self.network.upstream.send_replace(None).is_some() {
-                    heard = Instant::now();
-                }
-                if std::mem::replace(&mut told, error.to_string()) != told {
+            if let Some(member) = attempt.member {
+                let Err(error) = self.receive_stream(member, &mut mirror, publisher).await;
+                self.network.upstream.send_replace(None);
+                mirror.stream_ended(self.replica.now().mono);
+                if std::mem::replace(&mut last_error, error.to_string()) != last_error {
                     tracing::warn!(member = member.0, %error, "a full member sends this worker no objects");
                 }
             }
-            if heard.elapsed() >= SEARCH_WAIT {
-                let silent = members
-                    .iter()
-                    .filter(|id| !reached.contains(id) || reached.len() == members.len());
-                let loss = QuorumLoss::without(silent.map(|id| self.network.roster.name(*id)));
-                publisher.publish_mirror(&self.replica, &store.view(), Err(loss));
+            let now = self.replica.now().mono;
+            let roster = &self.network.roster;
+            if let Some(loss) = roster.read(|roster| mirror.quorum_loss(now, roster)) {
+                publisher.publish_mirror(&self.replica, &mirror.view(), Err(loss));
             }
-            sleep(RETRY).await;
+            sleep(RETRY_WAIT).await;
         }
     }
 
-    /// Those of the members that this worker is connected to.
-    fn connected(&self, members: &[MemberId]) -> Vec<Reached> {
-        // A worker without objects has no cluster to be taken from.
-        let has_objects = self.network.incarnations.own().is_some();
-        let connected = members
-            .iter()
-            .copied()
-            .filter(|id| self.network.reaches(*id));
-        let other_incarnation = |id| {
-            self.network
-                .incarnations
-                .other_of(id)
-                .filter(|_| has_objects)
-        };
-        connected
-            .map(|id| Reached {
-                id,
-                other_incarnation: other_incarnation(id),
-            })
-            .collect()
+    fn with_links<T>(&self, read: impl FnOnce(Links<'_>) -> T) -> T {
+        let connected = &self.network.reached();
+        self.network
+            .roster
+            .read(|roster| read(Links { roster, connected }))
     }
 
     fn report_rejection(&self, recovered: MemberId) {
@@ -161,14 +121,13 @@ impl Worker {
     }
 
     /// Records that the worker's cluster has a majority. Only then does a member send objects.
-    async fn confirm_majority(&self, upstreams: &mut Upstreams) {
-        let members = self.network.roster.electorate(self.network.me, usize::MAX);
-        let recovered = upstreams.confirm_majority(&members, &self.connected(&members));
+    async fn confirm_majority(&self, mirror: &mut Mirror) {
+        let recovered = self.with_links(|links| mirror.confirm_majority(links));
         if recovered.is_empty() {
             return;
         }
         let directory = self.directory.clone();
-        let bytes = wire::encode(&(VERSION, &*upstreams));
+        let bytes = wire::encode(&(VERSION, mirror.upstreams()));
         if let Err(error) =
             crate::transfer::blocking(move || directory.write(UPSTREAMS_FILE, &bytes)).await
         {
@@ -197,51 +156,33 @@ impl Worker {
     }
 
     /// Applies a member's stream until it fails.
-    async fn mirror(
+    async fn receive_stream(
         &self,
         member: MemberId,
-        store: &mut Store,
-        upstreams: &mut Upstreams,
+        mirror: &mut Mirror,
         publisher: &Publisher,
     ) -> io::Result<std::convert::Infallible> {
         let asked = wire::encode(&(VERSION, &self.interfaces));
         let mut stream = timeout(SILENCE_MAX, self.network.feed(member, asked)).await??;
-        let mut batch = Vec::new();
         let mut is_first = true;
         loop {
             let bytes = timeout(SILENCE_MAX, frame::read(&mut stream)).await??;
-            let position: Position = match wire::decode(&bytes).map_err(io::Error::other)? {
-                Item::End(position) => position,
-                item => {
-                    batch.push(item);
-                    continue;
-                }
+            let item = wire::decode(&bytes).map_err(io::Error::other)?;
+            let Some(batch) = mirror.receive(self.replica.now(), item) else {
+                continue;
             };
-            let before = store.view();
-            let changes = changes_of(&before, std::mem::take(&mut batch), is_first);
-            store.mirror(position.revision, self.replica.now().wall, changes);
-            let view = store.view();
-            if is_first || view.last_change(&MEMBERS) != before.last_change(&MEMBERS) {
-                self.network.incarnations.set_own(&view);
-                self.list(MemberRecord::all(&view));
+            let view = mirror.view();
+            if batch.changes_members {
+                self.network.relist(|roster| roster.follow_mirror(&view));
             }
             if std::mem::take(&mut is_first) {
                 self.network.upstream.send_replace(Some(member));
             }
-            publisher.publish_mirror(&self.replica, &view, Ok(&position));
-            self.reached.send_replace(position.revision);
-            self.keyring.follow_as_worker(position.key_generation);
-            self.confirm_majority(upstreams).await;
+            publisher.publish_mirror(&self.replica, &view, Ok(&batch.position));
+            self.reached.send_replace(batch.position.revision);
+            self.keyring.follow_as_worker(batch.position.key_generation);
+            self.confirm_majority(mirror).await;
         }
-    }
-
-    fn list(&self, records: Vec<MemberRecord>) {
-        let full: Vec<MemberId> = records
-            .iter()
-            .filter(|it| it.wants.is_full())
-            .map(|it| it.id)
-            .collect();
-        self.peers.list(records, &Membership::of_voters(&full));
     }
 
     /// Takes the messages that a brain would get.
@@ -292,7 +233,7 @@ impl Worker {
                     }
                 }
             }
-            sleep(RETRY).await;
+            sleep(RETRY_WAIT).await;
         };
         let (revision, answer): Reply = wire::decode(&reply).map_err(Status::internal)?;
         // The view has no keys.
@@ -304,21 +245,6 @@ impl Worker {
                 .await;
         }
         answer.map_err(|status| serde_json::from_slice(&status).unwrap_or_else(Status::internal))
-    }
-
-    /// The objects of the last run. Without them the worker only waits longer for its pods.
-    fn load(&self) -> Store {
-        let options = StoreOptions {
-            window_bytes: KEPT_BYTES_MAX,
-            cache_bytes: KEPT_BYTES_MAX,
-            ..StoreOptions::default()
-        };
-        let mut store = Store::new(options);
-        if let Some((revision, items)) = self.read_saved(FILE) {
-            let changes = changes_of(&store.view(), items, true);
-            store.mirror(revision, self.replica.now().wall, changes);
-        }
-        store
     }
 
     /// Saves each changed view, and the last one when the member stops.
@@ -334,12 +260,8 @@ impl Worker {
             }
             let view: View = views.borrow_and_update().clone();
             let directory = self.directory.clone();
-            let save = move || {
-                directory.write(
-                    FILE,
-                    &wire::encode(&(VERSION, view.revision(), items_of(&view))),
-                )
-            };
+            let save =
+                move || directory.write(FILE, &wire::encode(&(VERSION, SavedObjects::of(&view))));
             let failure = crate::transfer::blocking(save).await.err();
             if let Some(error) = failure.as_ref().filter(|_| !has_failed) {
                 tracing::warn!(%error, "cannot save the worker's objects, so a start without the cluster has older ones");

@@ -16,8 +16,6 @@ use crate::{Error, ErrorKind};
 
 const FILE: &str = "member.json";
 const FORMAT: u32 = 1;
-/// The label of a full member's Node. `kubectl get nodes` shows it as the role.
-pub const CONTROL_PLANE_ROLE: &str = "node-role.kubernetes.io/control-plane";
 
 /// The identity of a member in its cluster, and its last known peers.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]

@@ -135,11 +135,6 @@ impl Publisher {
     }
 }
 
-/// Whether a view is the cluster's state, and not the empty one of a starting member.
-pub fn has_state(view: &View) -> bool {
-    view.total_bytes() > 0
-}
-
 /// Replaces a view of another revision, and returns whether it did.
 fn follow(current: &mut View, newest: &View) -> bool {
     let changed = current.revision() != newest.revision();

@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
-use coracle_api::well_known::WORKER_ROLE;
+use coracle_api::well_known::{CONTROL_PLANE_ROLE, WORKER_ROLE};
 use coracle_apiserver::store_quota;
 use coracle_base::Timestamp;
 use coracle_credentials::tls::ServerCertificate;
@@ -12,7 +12,6 @@ use coracle_engine::settings;
 use coracle_engine::{MemberRecord, Wants, small_members};
 use coracle_peers::MemberReport;
 use coracle_raft::MemberId;
-use coracle_replica::member_file::CONTROL_PLANE_ROLE;
 use coracle_why::{Certificate, Machine, Member, Members, Role};
 
 use crate::api_server::ApiServer;

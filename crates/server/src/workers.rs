@@ -9,9 +9,9 @@ use bytes::Bytes;
 use coracle_api::{Reason, Status, UserInfo};
 use coracle_base::wire;
 use coracle_engine::worker::{
-    ApiCall, Call, Feed, Item, Permitted, Position, VERSION, {self},
+    ApiCall, CONFIRM_EVERY, Call, Feed, Item, Permitted, Position, VERSION, {self},
 };
-use coracle_engine::{Input, MemberRecord, Wants};
+use coracle_engine::{Input, MemberRecord};
 use coracle_peers::worker::{CALL, CALL_BYTES_MAX, FEED, Reply};
 use coracle_raft::MemberId;
 use coracle_routes::table::{ReadImage, RouteId};
@@ -29,9 +29,6 @@ use crate::http::{HttpServer, Trusted};
 
 /// The largest list of a worker's interfaces.
 const INTERFACES_BYTES_MAX: usize = 16 << 10;
-/// How often a stream passes the read barrier. So a member that has lost its leader ends the
-/// stream.
-const CONFIRM_EVERY: Duration = Duration::from_secs(2);
 /// A stream rests this many times as long as its last selection took, within these bounds.
 const REST_FACTOR: u32 = 10;
 const REST: (Duration, Duration) = (Duration::from_millis(5), Duration::from_secs(1));
@@ -60,9 +57,7 @@ pub(super) async fn answer(
     let turn = flow.turn().await?;
     server.replica.read().await?;
     let view = server.replica.view();
-    let record = MemberRecord::find(&view, id)
-        .filter(|record| record.wants == Wants::Worker)
-        .ok_or_else(refused)?;
+    let record = worker::record_of(&view, id).ok_or_else(refused)?;
     let pairs = crate::http::query(parts.uri.query().unwrap_or_default());
     let path = parts.uri.path();
     let route = coracle_routes::find(&parts.method, path, None).and_then(Found::id);
@@ -257,8 +252,7 @@ fn feed(server: Arc<HttpServer>, id: MemberId, feed: Feed, replaced: Cancellatio
             }
             let view = views.borrow_and_update().clone();
             let options = Arc::clone(&server.api.options);
-            // After a removal, the name may be another machine's.
-            MemberRecord::find(&view, id).filter(|record| record.wants == Wants::Worker)?;
+            worker::record_of(&view, id)?;
             let (leader, voters) = server.replica.leader_and_voters();
             let key_generation = server.api.keyring.trust().key_generation;
             let end = Item::End(Position {

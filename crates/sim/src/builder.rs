@@ -4,12 +4,13 @@ use std::time::Duration;
 
 use coracle_api::resources::{NAMESPACES, SERVICES};
 use coracle_api::{Method, ObjectKey, Request, UserInfo};
-use coracle_node::{Capacity, NodeConfig, RuntimeFeature};
+use coracle_node::NodeConfig;
 use coracle_raft::{Config, MemberId};
 use coracle_store::StoreOptions;
 use serde_json::json;
 
 use crate::history::History;
+use crate::node_config::node_config;
 use crate::world::{Settings, World};
 use crate::{Mutation, Script, TestCluster, disk, trace};
 
@@ -148,19 +149,7 @@ impl Builder {
             has(NAMESPACES, "", "default") && has(SERVICES, "default", "kubernetes")
         });
         for index in 1..=self.nodes {
-            let mut config = NodeConfig::new(format!("node-{index}"));
-            config.capacity = Capacity {
-                cpu_millis: 4_000,
-                memory: 8 << 30,
-                pods: 110,
-            };
-            config.pretends_volumes = true;
-            // A client cannot attach to a simulated container.
-            config.runtimes.values_mut().for_each(|runtime| {
-                runtime
-                    .features
-                    .retain(|own| !matches!(own, RuntimeFeature::Input | RuntimeFeature::Terminal));
-            });
+            let config = node_config(&format!("node-{index}"));
             cluster.register(&config);
             cluster.world.add_node(config);
         }

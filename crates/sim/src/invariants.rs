@@ -6,6 +6,8 @@ pub(crate) mod credentials;
 pub(crate) mod image_holders;
 pub(crate) mod image_replicas;
 pub(crate) mod image_versions;
+pub(crate) mod lost_machines;
+pub(crate) mod minority;
 mod one_instance;
 mod owners_exist;
 mod replica_bounds;
@@ -15,6 +17,8 @@ mod serving;
 pub(crate) mod volume_copies;
 pub(crate) mod volume_writers;
 pub(crate) mod watches;
+pub(crate) mod worker_access;
+pub(crate) mod worker_side;
 pub(crate) mod workloads;
 
 use coracle_api::Revision;
@@ -100,6 +104,12 @@ impl Invariants {
         self.rollout_bounds
             .node_lost(now, node, view, &self.serving);
         self.serving.node_lost(node);
+    }
+
+    /// A recovery may have lost the binding of a pod that still runs on a worker. The new cluster
+    /// may then start that pod elsewhere.
+    pub(crate) fn forget_containers(&mut self) {
+        self.one_instance = one_instance::OneInstance::default();
     }
 
     /// A member that crashed serves again.

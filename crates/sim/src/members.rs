@@ -9,7 +9,7 @@ use coracle_engine::{Input, MemberRecord, ProposalId, Wants};
 use coracle_raft::{MemberId, Role, Status};
 use serde_json::json;
 
-use crate::history::{Access, History, Outcome, Ticket, value_of};
+use crate::history::{Access, Outcome, Ticket, value_of};
 use crate::{Backup, Class, TestCluster, Totals, Weather};
 
 /// Which member is meant.
@@ -139,22 +139,23 @@ impl TestCluster {
     /// How the members that run stand, in the order of their ids.
     pub fn statuses(&self) -> Vec<Status> {
         self.world
-            .members
-            .iter()
+            .observed_members()
             .filter_map(|member| Some(member.plane()?.status()))
             .collect()
     }
 
     /// Every member, running or not.
     pub fn member_ids(&self) -> Vec<MemberId> {
-        self.world.members.iter().map(|member| member.id).collect()
+        self.world
+            .observed_members()
+            .map(|member| member.id)
+            .collect()
     }
 
     /// The members whose process runs.
     pub fn running_members(&self) -> Vec<MemberId> {
         self.world
-            .members
-            .iter()
+            .observed_members()
             .filter(|member| member.is_running())
             .map(|member| member.id)
             .collect()
@@ -322,17 +323,6 @@ impl TestCluster {
         self.world.back_up(self.world.index_of(member))
     }
 
-    /// Every member is lost, and this one begins again with a backup. The history restarts, because
-    /// writes since the backup are lost.
-    #[track_caller]
-    pub fn restore(&mut self, member: MemberId, backup: &Backup) {
-        let m = self.world.index_of(member);
-        self.world.restore(m, backup);
-        let totals = self.totals();
-        self.world.history = History::default();
-        self.world.totals.keep_outcomes(&totals);
-    }
-
     /// A new member, written into the list through the leader.
     #[track_caller]
     pub fn join(&mut self, wants: Wants) -> MemberId {
@@ -382,15 +372,15 @@ impl TestCluster {
     /// When the list is full.
     #[track_caller]
     pub fn ask(&mut self, via: MemberId, id: MemberId, wants: Wants) {
-        let name = format!("member-{}", id.0);
-        let record = MemberRecord {
-            id,
-            name,
-            addresses: Vec::new(),
-            wants,
-            identity: String::new(),
-        };
+        if wants == Wants::Removed {
+            self.world.machines.exits.allow(id);
+        }
         let view = self.view();
+        let listed = MemberRecord::find(view, id).unwrap_or_else(|| MemberRecord {
+            name: format!("member-{}", id.0),
+            ..MemberRecord::voter(id)
+        });
+        let record = MemberRecord { wants, ..listed };
         let change = match wants {
             Wants::Removed => record.remove(view),
             _ => record.update(view),
@@ -420,8 +410,7 @@ impl TestCluster {
             applied.dedup();
             let serving = self
                 .world
-                .members
-                .iter()
+                .observed_members()
                 .all(|member| member.is_serving() || !member.is_running());
             if applied.len() == 1 && serving && self.leader_of(Side::All).is_some() {
                 return self.world.check_replicas();

@@ -28,6 +28,18 @@ pub enum Mutation {
     LostWatchEvent,
     /// A cluster that was restored from a backup counts on from the backup's revision.
     RevisionReused,
+    /// A recovery or a restore removes the lost members from the list, but leaves their Nodes and
+    /// pods.
+    LostNodesStay,
+    /// A member ignores the incarnation in a peer's greeting, so it obeys a recovered member that
+    /// considers it removed.
+    IncarnationIgnored,
+    /// A worker does not save that its majority has outlived a recovery.
+    WorkerForgetsRecovery,
+    /// A member executes the writes of a worker unchecked.
+    WorkerUnrestricted,
+    /// A member sends every Secret to a worker.
+    SecretsLeaked,
     /// A member forwards a transaction again later, regardless of its outcome.
     ForwardedTwice,
     /// A crash loses a member's vote and term.
@@ -66,7 +78,7 @@ pub enum Mutation {
 
 impl Mutation {
     /// Every one.
-    pub const ALL: [Self; 26] = [
+    pub const ALL: [Self; 31] = [
         Self::SkippedFsync,
         Self::WordBeforeFsync,
         Self::AnswerBeforeCommit,
@@ -76,6 +88,11 @@ impl Mutation {
         Self::EmptyStoreRead,
         Self::LostWatchEvent,
         Self::RevisionReused,
+        Self::LostNodesStay,
+        Self::IncarnationIgnored,
+        Self::WorkerForgetsRecovery,
+        Self::WorkerUnrestricted,
+        Self::SecretsLeaked,
         Self::ForwardedTwice,
         Self::VoteForgotten,
         Self::HalfSnapshot,
@@ -105,6 +122,18 @@ impl Mutation {
                 | Self::ExitReportedEarly
                 | Self::ImageNotSynced
                 | Self::FetchedImageDropped
+        )
+    }
+
+    /// Whether only a disaster drill can show it.
+    pub(crate) fn needs_drill(self) -> bool {
+        matches!(
+            self,
+            Self::LostNodesStay
+                | Self::IncarnationIgnored
+                | Self::WorkerForgetsRecovery
+                | Self::WorkerUnrestricted
+                | Self::SecretsLeaked
         )
     }
 

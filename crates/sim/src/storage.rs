@@ -186,11 +186,6 @@ impl TestCluster {
             .map(Member::name)
             .collect()
     }
-
-    #[track_caller]
-    fn node_of(&self, member: MemberId) -> String {
-        self.world.members[self.world.index_of(member)].name()
-    }
 }
 
 #[track_caller]

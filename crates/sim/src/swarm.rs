@@ -1,11 +1,13 @@
 //! A swarm: whole clusters whose every option is drawn from one seed, in two phases. First, faults
 //! strike under load, and all invariants must hold. Then the swarm heals a quorum and later all
-//! members, and the cluster must recover in time.
+//! members, and the cluster must recover in time. Some seeds also run a disaster drill with
+//! workers.
 //!
 //! Invariants are looked at after every event and a broken one panics, so a run that returns was a
 //! good one. Nothing here knows a clock or a thread: the caller has these.
 
 mod admin;
+mod drill;
 mod fault;
 mod heal;
 mod load;
@@ -55,6 +57,21 @@ pub struct Report {
     pub digest: String,
 }
 
+impl Report {
+    /// The report of two clusters of one seed.
+    fn plus(self, other: Self) -> Self {
+        Self {
+            seed: self.seed,
+            totals: self.totals.plus(&other.totals),
+            elapsed: self.elapsed + other.elapsed,
+            events: self.events + other.events,
+            operations: self.operations + other.operations,
+            faults: self.faults + other.faults,
+            digest: format!("{}+{}", self.digest, other.digest),
+        }
+    }
+}
+
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self {
@@ -90,6 +107,7 @@ impl Plan {
     ///
     /// When an invariant fails.
     pub fn run(&self) -> Report {
+        let drill = self.drill.as_ref().map(|drill| drill.run(self));
         let mut run = Run::begin(self);
         run.begin_administration();
         run.begin_storage();
@@ -103,7 +121,7 @@ impl Plan {
         run.roll_out();
         run.check_attacks();
         run.restore_a_backup();
-        run.end()
+        drill.into_iter().fold(run.end(), Report::plus)
     }
 }
 

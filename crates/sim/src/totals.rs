@@ -46,6 +46,28 @@ pub enum Class {
     Quorums,
     /// Clusters that were lost and restored from a backup.
     Restores,
+    /// Machines that were removed with their nodes, dead or alive.
+    MachineRemovals,
+    /// Clusters that were recovered from a survivor.
+    Recoveries,
+    /// Members that were recovered while the others had a majority.
+    MistakenRecoveries,
+    /// Backups that were restored after the loss of all machines and their nodes.
+    MachineRestores,
+    /// Greetings that a member of another incarnation refused.
+    SeparateGreetings,
+    /// Writes of workers that were accepted.
+    WorkerWrites,
+    /// Forbidden writes of workers that were refused.
+    RefusedWorkerWrites,
+    /// Times that a worker went on with another member.
+    WorkerFailovers,
+    /// Workers that exited because they were removed.
+    WorkerRemovals,
+    /// Times that a worker followed a survivor into its new incarnation.
+    FollowedRecoveries,
+    /// Times that a worker without its majority refused to follow a recovered member.
+    RejectedRecoveries,
     /// Times that Deployments were rolled while they had to keep their promises.
     Rollouts,
     /// Restarts of a cluster's only member while clients read.
@@ -119,7 +141,7 @@ pub enum Class {
 }
 
 /// Every class, with its label.
-const NAMES: [(Class, &str); 55] = [
+const NAMES: [(Class, &str); 66] = [
     (Class::Acknowledged, "acknowledged"),
     (Class::Unknown, "unknown"),
     (Class::Elections, "elections"),
@@ -140,6 +162,17 @@ const NAMES: [(Class, &str); 55] = [
     (Class::Rewatches, "watches resumed"),
     (Class::Quorums, "quorums healed"),
     (Class::Restores, "backups restored"),
+    (Class::MachineRemovals, "machines removed"),
+    (Class::Recoveries, "recoveries"),
+    (Class::MistakenRecoveries, "recoveries beside a majority"),
+    (Class::MachineRestores, "restores on a new machine"),
+    (Class::SeparateGreetings, "refusals by another incarnation"),
+    (Class::WorkerWrites, "writes of workers"),
+    (Class::RefusedWorkerWrites, "attacks of workers refused"),
+    (Class::WorkerFailovers, "failovers of workers"),
+    (Class::WorkerRemovals, "removed workers that exited"),
+    (Class::FollowedRecoveries, "recoveries followed by workers"),
+    (Class::RejectedRecoveries, "recoveries rejected by workers"),
     (Class::Rollouts, "rollouts under faults"),
     (Class::SingleRestarts, "restarts of a single member"),
     (Class::WallClockJumps, "jumps of all clocks"),

@@ -7,6 +7,7 @@
 mod admin;
 mod controller;
 mod keyring;
+mod machine;
 mod member;
 mod mutant;
 mod node;
@@ -16,6 +17,7 @@ mod storage;
 mod task;
 mod update;
 mod watch;
+mod worker;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -46,6 +48,7 @@ pub(crate) use node::{MEMBER_NODE, SimulatedNode};
 pub(crate) use request::{Flow, Origin};
 pub use restore::Backup;
 pub(crate) use task::Process;
+pub(crate) use worker::Call;
 
 /// The salt that separates the member network's draws from all others.
 const NETWORK: u64 = 0x6e65_7477_6f72_6b00;
@@ -120,6 +123,8 @@ pub(crate) enum Event {
         frames: Vec<Bytes>,
         closed: bool,
     },
+    /// A worker's process continues.
+    Worker(worker::WorkerStep),
     /// A node looks for a member that answers.
     Reconnect { node: String },
     /// A request reaches the API server.
@@ -177,12 +182,15 @@ impl Event {
             self,
             Self::Follow { .. } | Self::Unfollow { .. } | Self::Watch { .. } | Self::Frames { .. }
         );
-        // Members always talk.
+        // Members and workers always talk.
         !timer
             && !follows
             && !matches!(
                 self,
-                Self::Peer { .. } | Self::State { .. } | Self::ForwardAgain { .. }
+                Self::Peer { .. }
+                    | Self::State { .. }
+                    | Self::ForwardAgain { .. }
+                    | Self::Worker(_)
             )
     }
 
@@ -278,6 +286,7 @@ impl fmt::Debug for Event {
                     if *closed { ", the last" } else { "" }
                 )
             }
+            Self::Worker(step) => write!(f, "{step}"),
             Self::Reconnect { node } => write!(f, "{node} reconnects"),
             Self::Snapshot { index, bytes, .. } => {
                 write!(f, "disk snapshot {index} of {} bytes", bytes.len())
@@ -346,6 +355,7 @@ pub(crate) struct Settings {
 pub(crate) struct World {
     pub(crate) now: Now,
     pub(crate) members: Vec<Member>,
+    pub(crate) machines: machine::Machines,
     pub(crate) network: Network,
     pub(crate) agreement: Agreement,
     pub(crate) totals: Totals,
@@ -406,6 +416,7 @@ impl World {
         let mut world = Self {
             now,
             members,
+            machines: machine::Machines::new(seed),
             network,
             agreement: Agreement::default(),
             totals: Totals::default(),
@@ -465,11 +476,17 @@ impl World {
             .unwrap_or_else(|| panic!("there is no member {}", id.0))
     }
 
+    /// The members of the observed cluster, running or not.
+    pub(crate) fn observed_members(&self) -> impl Iterator<Item = &Member> {
+        self.members.iter().filter(|member| !member.is_outside)
+    }
+
     /// The member that leads in the highest term.
     pub(crate) fn leader(&self, among: impl Fn(MemberId) -> bool) -> Option<usize> {
         let leads = |m: &usize| {
             let member = &self.members[*m];
             among(member.id)
+                && !member.is_outside
                 && member
                     .plane()
                     .is_some_and(coracle_engine::ControlPlane::is_leading)
@@ -667,6 +684,7 @@ impl World {
                 frames,
                 closed,
             } => self.frames(follower, attempt, &frames, closed),
+            Event::Worker(step) => self.step_worker(step),
             Event::Reconnect { node } => self.reconnect(&node),
             Event::Arrive(flow) => self.arrive(*flow),
             Event::Resume { flow, waited } => self.resume(flow, waited),
@@ -694,7 +712,8 @@ impl World {
     /// Checks the changes of the last event.
     fn observe(&mut self) {
         let Some(m) = self.stepped.take() else { return };
-        if self.members.len() > 1 {
+        let is_observed = !self.members[m].is_outside;
+        if self.members.len() > 1 && is_observed {
             self.agree(m);
         }
         self.wake_controllers(m);
@@ -702,7 +721,7 @@ impl World {
             return;
         };
         let revision = view.revision();
-        if revision > self.seen.revision() {
+        if revision > self.seen.revision() && is_observed {
             let view = view.clone();
             self.saw(view);
         }

@@ -15,21 +15,20 @@ const INCARNATION_WAIT: Duration = Duration::from_secs(20);
 
 /// A full member that a worker is connected to.
 #[derive(Clone, Debug)]
-pub struct Reached {
-    /// Its id.
-    pub id: MemberId,
+pub(super) struct Reached {
+    pub(super) id: MemberId,
     /// Its incarnation, if that differs from the incarnation of the worker's objects.
-    pub other_incarnation: Option<String>,
+    pub(super) other_incarnation: Option<String>,
 }
 
 /// The members that a worker may follow now.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Choice {
+pub(super) struct Choice {
     /// Any of these may send the objects.
-    pub members: Vec<MemberId>,
+    pub(super) members: Vec<MemberId>,
     /// The recovered members that the worker would follow, had its own cluster not outlived their
     /// recovery.
-    pub rejected: Vec<MemberId>,
+    pub(super) rejected: Vec<MemberId>,
 }
 
 /// What a worker remembers about recovered members. It keeps this on its disk.
@@ -43,7 +42,11 @@ pub struct Upstreams {
 impl Upstreams {
     /// Notes that the worker's own cluster has a majority and these full `members`. Returns the
     /// recovered members that are news.
-    pub fn confirm_majority(&mut self, members: &[MemberId], reached: &[Reached]) -> Vec<MemberId> {
+    pub(super) fn confirm_majority(
+        &mut self,
+        members: &[MemberId],
+        reached: &[Reached],
+    ) -> Vec<MemberId> {
         self.outlived.retain(|id, _| members.contains(id));
         let mut new = Vec::new();
         for member in reached {
@@ -61,7 +64,7 @@ impl Upstreams {
     ///
     /// The change to another incarnation is permanent. So it waits while any member of the worker's
     /// own one answers, even without a majority.
-    pub fn choose(&self, reached: &[Reached], silence: Duration) -> Choice {
+    pub(super) fn choose(&self, reached: &[Reached], silence: Duration) -> Choice {
         let is_alone = reached
             .iter()
             .all(|member| member.other_incarnation.is_some());

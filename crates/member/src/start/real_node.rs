@@ -120,10 +120,7 @@ pub(super) async fn join(
         let own = Arc::clone(api);
         let mut views = api.replica.views.clone();
         let withdrawal = async move {
-            let is_current = views
-                .wait_for(coracle_replica::replica::has_state)
-                .await
-                .is_ok();
+            let is_current = views.wait_for(coracle_engine::has_state).await.is_ok();
             if is_current && let Some(status) = own.respond(request).await.failure() {
                 tracing::warn!(
                     error = status.message,

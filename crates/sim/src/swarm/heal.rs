@@ -236,9 +236,9 @@ impl Run<'_> {
             self.must_write(leader, "a healed cluster takes no write");
         }
         self.c.run_until_told();
-        self.c.restore(leader, &backup);
-        self.must_write(leader, "a restored cluster takes no write");
-        self.must_read(leader);
+        let restored = self.c.restore(&backup);
+        self.must_write(restored, "a restored cluster takes no write");
+        self.must_read(restored);
         self.c.run_until_told();
     }
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 use coracle_base::Rng;
 
 use super::Fault;
+use super::drill::Drill;
 use super::storage::StoragePlan;
 use super::workloads::{WORKLOADS, Workload};
 use crate::{Mutation, Weather};
@@ -46,6 +47,8 @@ pub struct Plan {
     pub mutation: Option<Mutation>,
     /// The mean interval between bursts of administrative operations, if the run has any.
     pub(super) admin_every: Option<Duration>,
+    /// The disaster drill that runs first, in a cluster of its own.
+    pub(super) drill: Option<Drill>,
     pub(super) registers: u64,
     /// How many operations read, and how many delete; the others write. In thousandths.
     pub(super) reads: u64,
@@ -93,6 +96,7 @@ impl Plan {
         let mut plan = Self::basic(seed);
         let rng = &mut Rng::seeded(seed ^ WORKLOAD_DRAWS);
         plan.faults.push((Fault::WallClockJump, weight(rng)));
+        plan.drill = Drill::drawn(seed);
         Self {
             workloads: WORKLOADS
                 .iter()
@@ -137,6 +141,7 @@ impl Plan {
             trace_lines: crate::trace::LINES,
             mutation: None,
             admin_every: None,
+            drill: None,
             registers: 8 + rng.below(8),
             reads: 200 + rng.below(500),
             deletions: rng.below(100),
@@ -173,6 +178,13 @@ impl Plan {
     /// few seeds suffice.
     #[must_use]
     pub fn against(mutation: Mutation, seed: u64) -> Self {
+        if mutation.needs_drill() {
+            // The ordinary swarm must find these without any help.
+            return Self {
+                mutation: Some(mutation),
+                ..Self::drawn(seed)
+            };
+        }
         let mut plan = Self {
             mutation: Some(mutation),
             admin_every: super::admin::interval_against(mutation),
@@ -306,6 +318,9 @@ impl fmt::Display for Plan {
         writeln!(f, "  rolled with at least {} ready seconds", self.min_ready)?;
         if let Some(interval) = self.admin_every {
             writeln!(f, "  administered every {interval:?}")?;
+        }
+        if let Some(drill) = &self.drill {
+            writeln!(f, "  a drill: {drill}")?;
         }
         if !self.workloads.is_empty() {
             let objects: Vec<&str> = self

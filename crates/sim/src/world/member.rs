@@ -13,6 +13,7 @@ use coracle_store::{Store, View};
 
 use super::controller::Controllers;
 use super::keyring::{ClusterKeys, Keyring};
+use super::machine::Machine;
 use super::mutant::half;
 use super::request::{Flow, Origin, Proposer};
 use super::{Event, Settings, World};
@@ -24,6 +25,10 @@ use crate::{Class, Mutation};
 #[derive(Debug)]
 pub(crate) struct Member {
     pub(crate) id: MemberId,
+    /// `None`: it needs no handshake, like the members of one process.
+    pub(super) machine: Option<Machine>,
+    /// Whether it is gone for good, or belongs to another incarnation than the observed one.
+    pub(crate) is_outside: bool,
     /// Counts the member's starts. Events of an earlier start are dropped.
     pub(crate) boot: u64,
     pub(super) plane: Option<ControlPlane>,
@@ -102,6 +107,8 @@ impl Member {
     pub(crate) fn new(id: MemberId, voters: Vec<MemberId>, settings: &Settings, rng: Rng) -> Self {
         Self {
             id,
+            machine: None,
+            is_outside: false,
             boot: 0,
             plane: None,
             wakeup: None,
@@ -137,7 +144,10 @@ impl Member {
 
     /// Its name in the list of members, which is also the name of its node.
     pub(crate) fn name(&self) -> String {
-        format!("member-{}", self.id.0)
+        match &self.machine {
+            Some(machine) => machine.name.clone(),
+            None => format!("member-{}", self.id.0),
+        }
     }
 
     /// Whether its disk is in the middle of a write.
@@ -226,7 +236,7 @@ impl Member {
 impl World {
     /// Starts a member from its disk.
     pub(crate) fn start_member(&mut self, m: usize) {
-        let owed = if self.members.len() > 1 {
+        let owed = if self.members.len() > 1 && !self.members[m].is_outside {
             self.seen.revision()
         } else {
             coracle_api::Revision(0)
@@ -257,6 +267,7 @@ impl World {
         let options = self.plane_options(id, voters, seed);
         let now = self.time_of(m);
         self.members[m].plane = Some(ControlPlane::new(now, options, restored));
+        self.start_machine(m);
         self.start_member_node(m);
         self.step_member(m, Input::Tick);
     }
@@ -314,6 +325,9 @@ impl World {
     pub(super) fn leave(&mut self, m: usize, boot: u64) {
         if self.members[m].boot == boot && self.members[m].is_running() {
             self.totals.add(Class::Removals, 1);
+            if self.members[m].machine.is_some() {
+                self.check_exit(self.members[m].id);
+            }
             self.stop_member(m);
         }
     }
@@ -403,6 +417,7 @@ impl World {
         let lead_changed = led != plane.is_leading();
         *wakeup = plane.next_wakeup();
         self.follow_keys(m);
+        self.update_roster(m);
         for output in outputs {
             self.carry_out(m, output);
         }
@@ -440,7 +455,9 @@ impl World {
             Output::Persist(id, batch) => {
                 let now = self.now.mono;
                 let member = &mut self.members[m];
-                if let Err(broken) = self.agreement.appended(member.id, &batch.entries) {
+                if !member.is_outside
+                    && let Err(broken) = self.agreement.appended(member.id, &batch.entries)
+                {
                     panic!("{broken}");
                 }
                 let durable = member.disk.write(id, batch, now, &mut member.rng);
@@ -532,11 +549,12 @@ impl World {
 
     /// Whether a member has a connection to another. A connection needs both directions.
     pub(super) fn is_linked(&self, from: MemberId, to: MemberId) -> bool {
-        let runs = self
-            .members
-            .iter()
-            .any(|member| member.id == to && member.is_running());
-        runs && !self.network.is_cut(from, to) && !self.network.is_cut(to, from)
+        let accepts = self.members.iter().enumerate().any(|(peer, member)| {
+            member.id == to
+                && member.is_running()
+                && self.verdicts(self.index_of(from), peer).allow_connection()
+        });
+        accepts && !self.network.is_cut(from, to) && !self.network.is_cut(to, from)
     }
 
     /// Sends a message as the network lets it.
@@ -573,7 +591,9 @@ impl World {
             return;
         }
         let message = PeerMessage::decode(bytes).expect("a message is read as it was written");
-        self.step_member(to, Input::Peer(sender, message));
+        if self.verdicts(from, to).allow_message(&message) {
+            self.step_member(to, Input::Peer(sender, message));
+        }
     }
 
     /// Moves the state of a snapshot to another member, piece by piece.
@@ -630,7 +650,9 @@ impl World {
     ) {
         let sender = self.members[from].id;
         let target = self.members[to].id;
-        let complete = self.members[to].boot == boot && !self.network.is_cut(sender, target);
+        let complete = self.members[to].boot == boot
+            && !self.network.is_cut(sender, target)
+            && self.verdicts(from, to).allow_snapshot();
         if complete {
             let mut store =
                 Store::restore(self.settings.store.clone(), &bytes).expect("a state is whole");
@@ -722,7 +744,7 @@ impl World {
 
     /// Compares the whole states of the members that run, which have applied equally much.
     pub(crate) fn check_replicas(&mut self) {
-        for member in &self.members {
+        for member in self.members.iter().filter(|member| !member.is_outside) {
             if let Some(plane) = member.plane()
                 && let Err(broken) = self.agreement.whole(member.id, plane.view())
             {

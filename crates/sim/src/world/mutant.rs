@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use coracle_api::GroupResource;
 use coracle_api::cluster::settings::SETTINGS;
-use coracle_api::resources::{CONFIG_MAPS, SECRETS};
+use coracle_api::resources::{CONFIG_MAPS, NODES, SECRETS};
+use coracle_engine::membership::{Welcome, removed_node};
+use coracle_engine::worker::Item;
 use coracle_engine::{CLUSTERS, MEMBERS, PeerMessage};
 use coracle_runtime::RuntimeEvent;
 use coracle_store::{
@@ -130,6 +132,45 @@ impl World {
             }
             _ => None,
         }
+    }
+
+    /// Deletes the marks with which a new incarnation asks for the deletion of the lost Nodes.
+    pub(super) fn lose_removal_marks(&self, store: &mut Store) {
+        if !self.is_wrong(Mutation::LostNodesStay) {
+            return;
+        }
+        let view = store.view();
+        let writes = view
+            .list(&NODES, None)
+            .map(|node| removed_node::mark(&node.key().name).key().clone())
+            .map(|key| Write::Delete { key })
+            .collect();
+        let entry = Entry {
+            transactions: vec![Transaction {
+                writes,
+                ..Transaction::default()
+            }],
+            ..Entry::at(view.time())
+        };
+        store.apply(0, &entry);
+    }
+
+    /// A peer's answer to a greeting, as the driver passes it on.
+    pub(super) fn misread(&self, mut welcome: Welcome) -> Welcome {
+        if self.is_wrong(Mutation::IncarnationIgnored) {
+            welcome.incarnation = None;
+        }
+        welcome
+    }
+
+    /// The Secrets that a member adds to each batch for a worker.
+    pub(super) fn leak_secrets(&self, view: &View) -> Vec<Item> {
+        if !self.is_wrong(Mutation::SecretsLeaked) {
+            return Vec::new();
+        }
+        view.list(&SECRETS, None)
+            .map(|secret| Item::put(secret))
+            .collect()
     }
 
     /// Whether an event of a watch gets lost.

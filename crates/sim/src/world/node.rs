@@ -20,7 +20,7 @@ use coracle_runtime::{RuntimeCommand, RuntimeEvent};
 use coracle_store::View;
 
 use super::request::{Flow, Origin};
-use super::{Event, World};
+use super::{Call, Event, World};
 use crate::disk::{LATENCY, latency};
 
 pub(crate) use member_node::MEMBER_NODE;
@@ -54,12 +54,14 @@ pub(crate) struct SimulatedNode {
     agent: Option<NodeSet>,
     /// Whether it is the node of `member`, whose [`NodeSet`] has its agent.
     is_in_member: bool,
+    /// Whether it is the node of a worker, and gets its objects from the worker's mirror.
+    is_in_worker: bool,
     /// Counts the starts of the agent and of its runtime. Events of an earlier start are dropped.
     starts: u64,
     power: u64,
     runtime: FakeRuntime,
     /// Whether it can reach the API server.
-    connected: bool,
+    pub(super) connected: bool,
     /// The start of its member from which it has a listing.
     listed_by: Option<(usize, u64)>,
     /// The member that it is connected to.
@@ -71,9 +73,9 @@ pub(crate) struct SimulatedNode {
 }
 
 impl SimulatedNode {
-    /// Whether the API server's news reach an agent.
+    /// Whether the views of a member reach its agent directly.
     pub(super) fn hears(&self) -> bool {
-        self.connected && self.agent.is_some()
+        self.connected && self.agent.is_some() && !self.is_in_worker
     }
 
     /// Whether its process runs.
@@ -119,6 +121,7 @@ impl World {
             runtime.script(image, script.clone());
         }
         SimulatedNode {
+            is_in_worker: self.machines.workers.contains_key(&config.name),
             config,
             agent: None,
             is_in_member: false,
@@ -157,6 +160,7 @@ impl World {
         simulated.listed_by = None;
         simulated.agent = Some(NodeSet::new(BTreeMap::new(), rng.fork()));
         let agent = NodeAgent::new(simulated.config.clone(), checkpoint, rng);
+        self.start_worker(node);
         self.step_set(
             &Host::Node(node.to_owned()),
             NodeSetInput::Join(Box::new(agent)),
@@ -171,6 +175,7 @@ impl World {
             "{node} does not run"
         );
         self.timers.remove(&Host::Node(node.to_owned()));
+        self.stop_worker(node);
     }
 
     /// The whole node goes: agent, runtime, containers, and unsynced writes.
@@ -357,7 +362,9 @@ impl World {
         self.totals
             .add(crate::Class::Containers, u64::from(started));
         self.timelines.runtime(self.now.mono, node, &event);
-        if let Err(broken) = self.invariants.runtime(self.now, node, &event, &self.seen) {
+        if self.is_observed(node)
+            && let Err(broken) = self.invariants.runtime(self.now, node, &event, &self.seen)
+        {
             panic!("{broken}");
         }
         self.follow_containers(node, &event);
@@ -385,7 +392,7 @@ impl World {
         self.step_set(&host, NodeSetInput::Agent(node.into(), input));
     }
 
-    fn step_set(&mut self, host: &Host, input: NodeSetInput) {
+    pub(super) fn step_set(&mut self, host: &Host, input: NodeSetInput) {
         let now = self.now;
         let set = match host {
             Host::Node(node) => &mut self.node_mut(node).agent,
@@ -436,6 +443,9 @@ impl World {
                     },
                 );
             }
+            NodeSetOutput::Heartbeat(_) if self.machines.workers.contains_key(&*node) => {
+                self.call_from_worker(&node, Call::Heartbeat);
+            }
             NodeSetOutput::Heartbeat(_) if connected => {
                 let delay = self.travel();
                 let boot = self.members[member].boot;
@@ -477,6 +487,10 @@ impl World {
     }
 
     fn send(&mut self, requester: Requester, request: Request) {
+        let node = Arc::clone(&requester.node);
+        if self.machines.workers.contains_key(&*node) {
+            return self.call_from_worker(&node, Call::Agent(requester, request));
+        }
         let delay = self.travel();
         let (_, member, connected) = self.connection(&requester.host);
         let refusal = self.refusal_of_registration(&requester.node, &request);

@@ -111,13 +111,15 @@ impl World {
     /// A request reaches its member. While that member is down, the client tries the others. It
     /// begins with the serving ones.
     pub(super) fn arrive(&mut self, flow: Flow) {
-        let tried = if matches!(flow.origin, Origin::Brain(..)) {
-            1
-        } else {
-            self.members.len()
+        let is_local = match &flow.origin {
+            Origin::Brain(..) | Origin::Task(..) => true,
+            Origin::Node(requester) => self.member_with(&requester.node).is_some(),
+            Origin::Test(_) | Origin::Follower { .. } => false,
         };
+        let tried = if is_local { 1 } else { self.members.len() };
         let tried = (0..tried).map(|next| (flow.member + next) % self.members.len());
-        let running = tried.filter(|m| self.members[*m].is_running());
+        let known = tried.filter(|m| is_local || !self.members[*m].is_outside);
+        let running = known.filter(|m| self.members[*m].is_running());
         let Some(member) =
             running.min_by_key(|m| *m != flow.member && !self.members[*m].is_serving())
         else {

@@ -1,10 +1,15 @@
-//! A cluster that is lost as a whole and begins again from a backup.
+//! A cluster that begins again with one member: from a backup, or from a survivor's disk.
+//!
+//! A recovery can leave two clusters running. The world observes one of them: the members of the
+//! other one are outside, so no client uses them and no invariant compares their state.
 
-use coracle_engine::{MemberRecord, Wants, found_anew};
-use coracle_raft::{HardState, Membership, Restored, SnapshotMark, SnapshotPointer};
-use coracle_store::Store;
+use coracle_engine::Restored;
+use coracle_engine::recovery::{self, FIRST_MEMBER, NewCluster, SurvivorId};
+use coracle_raft::{HardState, SnapshotMark};
+use coracle_store::{Store, View};
 
-use super::World;
+use super::{Event, World};
+use crate::invariants::worker_side::Incarnation;
 use crate::{Class, Mutation};
 
 /// A state, and where it stood in the log.
@@ -19,71 +24,97 @@ impl World {
     #[track_caller]
     pub(crate) fn back_up(&self, m: usize) -> Backup {
         let plane = self.members[m].plane().expect("the member runs");
-        let status = plane.status();
+        let (index, term) = plane.applied();
         Backup {
-            mark: SnapshotMark {
-                index: status.applied,
-                term: status.term,
-            },
+            mark: SnapshotMark { index, term },
             state: plane.view().snapshot(),
         }
     }
 
-    /// Every member is lost, and one begins again with a backup and a group of its own.
-    pub(crate) fn restore(&mut self, m: usize, backup: &Backup) {
-        let terms = self
-            .members
-            .iter()
-            .filter_map(|member| Some(member.plane()?.status().term));
-        let term = terms.max().unwrap_or_default().max(backup.mark.term) + 1;
-        for other in 0..self.members.len() {
-            if self.members[other].is_running() {
-                self.crash_member(other);
+    /// Loses every member, and restores a backup to the disk of the first one. Returns that
+    /// member, which does not run yet.
+    pub(crate) fn restore(&mut self, backup: &Backup) -> usize {
+        for m in 0..self.members.len() {
+            if self.members[m].is_running() {
+                self.crash_member(m);
             }
         }
-        let id = self.members[m].id;
-        let mut store =
-            Store::restore(self.settings.store.clone(), &backup.state).expect("a backup is whole");
-        if !self.is_wrong(Mutation::RevisionReused) {
-            let name = format!("member-{}", id.0);
-            let new = MemberRecord {
-                id,
-                name,
-                addresses: Vec::new(),
-                wants: Wants::Voter,
-                identity: String::new(),
-            };
-            let survivor = MemberRecord::find(&store.view(), id).unwrap_or(new);
-            found_anew(
-                &mut store,
-                term,
-                &MemberRecord {
-                    wants: Wants::Voter,
-                    ..survivor
-                },
-                &self.rng.uuid(),
-            );
+        // The restored member stands for a new machine, which gets no message sent to the old one.
+        self.events
+            .retain(|_, event| !matches!(event, Event::Peer { .. } | Event::State { .. }));
+
+        let read = || {
+            Store::restore(self.settings.store.clone(), &backup.state).expect("a backup is whole")
+        };
+        let mut cluster = recovery::restore(read(), backup.mark, &self.machines.rng.uuid());
+        if self.is_wrong(Mutation::RevisionReused) {
+            cluster.store = read();
         }
-        let mark = backup.mark;
-        let membership = Membership::of_voters(&[id]);
-        let log = Restored {
+        let m = self.index_of(FIRST_MEMBER);
+        let view = self.begin_incarnation(m, cluster);
+        self.observe_only(m, view);
+        self.totals.add(Class::Restores, 1);
+        m
+    }
+
+    /// Runs `coracle recover --force-new-cluster` on the disk of a stopped member. The member is
+    /// then outside the observed cluster. Returns its new state.
+    #[track_caller]
+    pub(crate) fn recover(&mut self, m: usize) -> View {
+        let member = &self.members[m];
+        assert!(!member.is_running(), "a recovery needs a stopped member");
+        let (store, raft) = member
+            .disk
+            .restored(&self.settings.store)
+            .expect("the survivor has a log");
+        let incarnation = self.machines.rng.uuid();
+        let data = Restored { store, raft };
+        let recovery = recovery::recover(member.id, data, SurvivorId::Kept, &incarnation)
+            .expect("the disk damages nothing");
+        self.begin_incarnation(m, recovery.cluster)
+    }
+
+    /// Writes a new cluster to a member's disk, and returns its state.
+    fn begin_incarnation(&mut self, m: usize, cluster: NewCluster) -> View {
+        let NewCluster { mut store, pointer } = cluster;
+        self.lose_removal_marks(&mut store);
+        let mark = pointer.mark;
+        let log = coracle_raft::Restored {
             hard_state: HardState {
-                term,
+                term: mark.term,
                 vote: 0,
                 commit: mark.index,
             },
-            snapshot: SnapshotPointer { mark, membership },
+            snapshot: pointer,
             base: mark,
             entries: Vec::new(),
         };
-        self.seen = store.view();
-        // A restore loses the writes since the backup on purpose.
-        self.members[m].lost = None;
-        self.members[m].disk.replace(log, self.seen.snapshot());
-        for follower in &mut self.followers {
-            follower.topic.begins_again(self.seen.revision());
+        let view = store.view();
+        self.machines.newest = Incarnation(self.machines.newest.0 + 1);
+        let member = &mut self.members[m];
+        member.disk.replace(log, view.snapshot());
+        // A new incarnation loses the latest writes on purpose.
+        member.lost = None;
+        member.is_outside = true;
+        if let Some(machine) = &mut member.machine {
+            machine.incarnation = self.machines.newest;
         }
-        self.totals.add(Class::Restores, 1);
-        self.start_member(m);
+        view
+    }
+
+    /// From now on the world observes the newest incarnation, which has this member and this state.
+    pub(crate) fn observe_only(&mut self, m: usize, view: View) {
+        for (index, member) in self.members.iter_mut().enumerate() {
+            member.is_outside = index != m;
+        }
+        self.machines.observed = self.machines.newest;
+        // The new log reuses indexes and terms of the lost one.
+        let agreement = std::mem::take(&mut self.agreement);
+        self.totals
+            .add(Class::Elections, agreement.elections() as u64);
+        for follower in &mut self.followers {
+            follower.topic.begins_again(view.revision());
+        }
+        self.seen = view;
     }
 }

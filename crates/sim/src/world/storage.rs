@@ -108,10 +108,10 @@ impl World {
 
     /// Starts the controllers of the node of a member that has caught up.
     pub(super) fn start_node_controllers(&mut self, m: usize) {
+        self.list_for_member_node(m);
         if !self.storage.is_enabled {
             return;
         }
-        self.list_for_member_node(m);
         let process = self.process(m);
         let node = self.members[m].name();
         self.start_volume_controllers(process);

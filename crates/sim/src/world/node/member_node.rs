@@ -3,6 +3,7 @@
 
 use std::net::Ipv4Addr;
 
+use coracle_api::well_known::CONTROL_PLANE_ROLE;
 use coracle_api::{Request, Status};
 use coracle_engine::NodeSetInput;
 use coracle_engine::membership::removed_node;
@@ -21,14 +22,19 @@ impl World {
     /// Starts the node of a member from its checkpoint, if the members have nodes. Its agent
     /// registers the Node.
     pub(in crate::world) fn start_member_node(&mut self, m: usize) {
-        if !self.storage.is_enabled {
+        if !self.has_node(m) {
             return;
         }
         let name = self.members[m].name();
         if !self.nodes.contains_key(&name) {
+            let config = if self.storage.is_enabled {
+                config(&name, m)
+            } else {
+                self.machine_node_config(&name, CONTROL_PLANE_ROLE)
+            };
             let node = SimulatedNode {
                 is_in_member: true,
-                ..self.new_node(config(&name, m), m)
+                ..self.new_node(config, m)
             };
             self.nodes.insert(name.clone(), node);
             self.storage.directories.entry(name.clone()).or_default();
@@ -44,7 +50,7 @@ impl World {
     /// Tells the node of a member that has caught up about its pods.
     pub(in crate::world) fn list_for_member_node(&mut self, m: usize) {
         let member = &self.members[m];
-        if let Some(view) = member.serving_view().filter(|_| self.storage.is_enabled) {
+        if let Some(view) = member.serving_view().filter(|_| self.has_node(m)) {
             let input = NodeSetInput::List(member.name().into(), view.clone());
             self.step_set(&Host::Member(m), input);
         }
@@ -52,10 +58,16 @@ impl World {
 
     /// A member's WebAssembly containers and its transfers end with its process.
     pub(in crate::world) fn stop_member_node(&mut self, m: usize) {
-        if self.storage.is_enabled {
+        if self.has_node(m) {
             self.lose_containers(&self.members[m].name());
+        }
+        if self.storage.is_enabled {
             self.storage_stopped(m);
         }
+    }
+
+    fn has_node(&self, m: usize) -> bool {
+        self.storage.is_enabled || self.members[m].machine.is_some()
     }
 
     /// The member whose process has this node.

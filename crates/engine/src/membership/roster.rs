@@ -1,0 +1,323 @@
+//! What a member knows about its peers, and the decisions of the handshake between two members.
+//!
+//! `coracle recover` gives one member a new incarnation, but keeps the old keys and ids. That
+//! member considers all other full members removed, although they may be a healthy majority. Only
+//! the incarnation tells the two clusters apart, so every [`Welcome`] names it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use coracle_raft::{MemberId, Membership};
+use coracle_store::View;
+use serde::{Deserialize, Serialize};
+
+use crate::{ClusterRecord, MemberRecord, PeerMessage, Wants, has_state};
+
+/// The standing of a member that presents a certificate.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    /// It belongs to the cluster.
+    Known,
+    /// It is removed but still in the Raft group. Peers accept only the messages that complete its
+    /// removal.
+    Leaving,
+    /// It is removed and has left the Raft group.
+    Removed,
+    /// The list lacks the member, or has another key for it.
+    Unknown,
+}
+
+impl Verdict {
+    /// Whether such a member may keep a control connection open.
+    pub fn may_connect(self) -> bool {
+        matches!(self, Self::Known | Self::Leaving)
+    }
+
+    /// Whether the control plane gets this message from such a member.
+    pub fn may_send(self, message: &PeerMessage) -> bool {
+        match self {
+            Self::Known => true,
+            // Raft needs its vote and its responses until the group has dropped it.
+            Self::Leaving => matches!(
+                message,
+                PeerMessage::Raft(_) | PeerMessage::Forwarded { .. } | PeerMessage::Declined { .. }
+            ),
+            Self::Removed | Self::Unknown => false,
+        }
+    }
+}
+
+/// A member's answer to the greeting of a peer.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+pub struct Welcome {
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    refused: Option<Refusal>,
+    /// The incarnation of the answering member. `None` if it has no state yet, or runs an earlier
+    /// version.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub incarnation: Option<String>,
+}
+
+/// The reason that a peer gives for a refusal. [`Rejection`] is what the member concludes from it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
+enum Refusal {
+    Removed,
+    Unknown,
+}
+
+/// What a peer's refusal means for the member that greeted it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Rejection {
+    /// The peer belongs to another incarnation, so it has no say about this member.
+    Separate,
+    /// This member was removed. The driver passes [`PeerMessage::Removed`] on, which stops it.
+    Removed,
+    /// The peer does not know this member yet, or is not trusted to report a removal.
+    Unknown,
+}
+
+/// The peers of one member, full or worker. The replicated member list is authoritative.
+#[derive(Debug, Default)]
+pub struct Roster {
+    records: BTreeMap<MemberId, MemberRecord>,
+    /// The members of the Raft group; `None` until this member's log has named them.
+    group: Option<Vec<MemberId>>,
+    /// The incarnation of this member's state; `None` until it has a state.
+    incarnation: Option<String>,
+    /// The incarnation that each peer named in its last [`Welcome`].
+    peer_incarnations: BTreeMap<MemberId, String>,
+}
+
+impl Roster {
+    /// Takes a full member's state and Raft group. The driver calls this whenever the member list
+    /// or the group changes.
+    pub fn follow(&mut self, view: &View, group: &Membership) {
+        self.set_incarnation(view);
+        self.set_list(MemberRecord::all(view));
+        self.regroup(group.members());
+    }
+
+    /// Takes the objects that a worker has loaded or received.
+    pub fn follow_mirror(&mut self, view: &View) {
+        self.set_incarnation(view);
+        self.set_list(MemberRecord::all(view));
+        self.regroup(self.full_members().collect());
+    }
+
+    /// Takes the objects that a starting worker has saved. Its saved member list is newer than
+    /// these, so the records stay.
+    pub fn resume_mirror(&mut self, view: &View) {
+        self.set_incarnation(view);
+        self.regroup(self.full_members().collect());
+    }
+
+    fn set_incarnation(&mut self, view: &View) {
+        self.incarnation = has_state(view).then(|| ClusterRecord::of(view).incarnation);
+    }
+
+    fn set_list(&mut self, list: Vec<MemberRecord>) {
+        self.forget_pruned(&list);
+        self.update(list);
+    }
+
+    /// Merges in a list. Other records stay, because a lagging state knows less than the member
+    /// that admitted this one.
+    pub fn update(&mut self, list: Vec<MemberRecord>) {
+        for record in list {
+            // A removed member never returns.
+            if self.wants(record.id) != Some(Wants::Removed) {
+                self.records.insert(record.id, record);
+            }
+        }
+    }
+
+    /// Takes note of the records that the cluster has pruned from its stored list.
+    ///
+    /// Ids only rise, so a list that has a higher id is no older than a record that it lacks. This
+    /// member may have slept through that removal. So the record first counts as removed, which
+    /// closes its connections, and goes with the next list.
+    fn forget_pruned(&mut self, list: &[MemberRecord]) {
+        let listed: BTreeSet<MemberId> = list.iter().map(|record| record.id).collect();
+        let Some(highest) = listed.last() else {
+            return;
+        };
+        self.records.retain(|id, record| {
+            let is_pruned = id < highest && !listed.contains(id);
+            if !is_pruned {
+                return true;
+            }
+            let wanted = std::mem::replace(&mut record.wants, Wants::Removed);
+            wanted != Wants::Removed
+        });
+    }
+
+    /// Sets the members of the Raft group. A member that has only just joined knows none.
+    pub fn regroup(&mut self, members: Vec<MemberId>) {
+        self.group = Some(members).filter(|members| !members.is_empty());
+    }
+
+    /// The standing of a peer that presents this key.
+    pub fn verdict(&self, id: MemberId, identity: &str) -> Verdict {
+        match self.records.get(&id) {
+            Some(record) if record.wants == Wants::Removed => match &self.group {
+                Some(group) if !group.contains(&id) => Verdict::Removed,
+                Some(_) if record.identity == identity => Verdict::Leaving,
+                _ => Verdict::Unknown,
+            },
+            Some(record) if record.identity == identity => Verdict::Known,
+            _ => Verdict::Unknown,
+        }
+    }
+
+    /// This member's answer to the greeting of a peer with this standing.
+    pub fn welcome(&self, verdict: Verdict) -> Welcome {
+        let refused = match verdict {
+            Verdict::Known | Verdict::Leaving => None,
+            Verdict::Removed => Some(Refusal::Removed),
+            Verdict::Unknown => Some(Refusal::Unknown),
+        };
+        Welcome {
+            refused,
+            incarnation: self.incarnation.clone(),
+        }
+    }
+
+    /// Takes a peer's answer to this member's greeting.
+    ///
+    /// # Errors
+    ///
+    /// When the peer refuses the connection.
+    pub fn take_welcome(&mut self, peer: MemberId, welcome: Welcome) -> Result<(), Rejection> {
+        match welcome.incarnation {
+            Some(incarnation) => self.peer_incarnations.insert(peer, incarnation),
+            None => self.peer_incarnations.remove(&peer),
+        };
+        match welcome.refused {
+            None => Ok(()),
+            Some(_) if self.is_separate(peer) => Err(Rejection::Separate),
+            // A worker or a stolen machine could otherwise stop every member.
+            Some(Refusal::Removed) if self.is_full(peer) => Err(Rejection::Removed),
+            Some(_) => Err(Rejection::Unknown),
+        }
+    }
+
+    /// Forgets the incarnation of a peer that this member no longer greets.
+    pub fn forget_welcome(&mut self, peer: MemberId) {
+        self.peer_incarnations.remove(&peer);
+    }
+
+    /// Whether a full member was of another incarnation at its last greeting. A worker's claim does
+    /// not count.
+    pub fn is_separate(&self, peer: MemberId) -> bool {
+        self.is_full(peer) && self.other_incarnation(peer).is_some()
+    }
+
+    /// The incarnation that a peer has named, if it is not this member's.
+    ///
+    /// A member without a state counts as one of the first incarnation, because it may not have
+    /// applied its log yet. Every later incarnation begins with a snapshot, which a member loads
+    /// before it connects.
+    pub(crate) fn other_incarnation(&self, peer: MemberId) -> Option<&str> {
+        let own = self.incarnation.as_deref().unwrap_or_default();
+        let named = self.peer_incarnations.get(&peer)?;
+        (named != own).then_some(named)
+    }
+
+    /// Whether the list has a member that was not removed.
+    pub fn belongs(&self, id: MemberId) -> bool {
+        self.wants(id).is_some_and(|wants| wants != Wants::Removed)
+    }
+
+    /// Whether a member is trusted: it is listed, not removed, and no worker.
+    pub fn is_full(&self, id: MemberId) -> bool {
+        self.wants(id).is_some_and(Wants::is_full)
+    }
+
+    /// Whether a member is gone for good: it was removed, and Raft does not need it any more.
+    pub fn is_removed(&self, id: MemberId) -> bool {
+        let has_left = |group: &Vec<MemberId>| !group.contains(&id);
+        self.wants(id) == Some(Wants::Removed) && self.group.as_ref().is_some_and(has_left)
+    }
+
+    fn wants(&self, id: MemberId) -> Option<Wants> {
+        self.record(id).map(|record| record.wants)
+    }
+
+    /// A member's record, also after its removal.
+    pub fn record(&self, id: MemberId) -> Option<&MemberRecord> {
+        self.records.get(&id)
+    }
+
+    /// The list as far as this member knows it, ordered by id.
+    pub fn records(&self) -> impl Iterator<Item = &MemberRecord> {
+        self.records.values()
+    }
+
+    /// The possible voters, ordered by id.
+    pub fn full_members(&self) -> impl Iterator<Item = MemberId> {
+        self.records()
+            .filter(|record| record.wants.is_full())
+            .map(|record| record.id)
+    }
+
+    /// A member's name, for messages to users.
+    pub fn name(&self, id: MemberId) -> String {
+        self.record(id)
+            .map_or_else(|| format!("member {}", id.0), |record| record.name.clone())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn record(id: u64, wants: Wants) -> MemberRecord {
+        MemberRecord {
+            id: MemberId(id),
+            name: format!("laptop-{id}"),
+            addresses: vec![format!("192.0.2.{id}:6443")],
+            wants,
+            identity: format!("key {id}"),
+        }
+    }
+
+    #[test]
+    fn a_member_whose_record_was_pruned_is_refused_even_if_its_removal_was_missed() {
+        let mut roster = Roster::default();
+        roster.update(vec![
+            record(1, Wants::Auto),
+            record(2, Wants::Worker),
+            record(4, Wants::Worker),
+        ]);
+        roster.regroup(vec![MemberId(1)]);
+        let list = [record(1, Wants::Auto), record(3, Wants::Removed)];
+        roster.forget_pruned(&list);
+        assert_eq!(roster.verdict(MemberId(2), "key 2"), Verdict::Removed);
+        assert_eq!(
+            roster.verdict(MemberId(4), "key 4"),
+            Verdict::Known,
+            "it joined after that list"
+        );
+        roster.forget_pruned(&list);
+        assert_eq!(
+            roster.records().cloned().collect::<Vec<_>>(),
+            [record(1, Wants::Auto), record(4, Wants::Worker)]
+        );
+    }
+
+    #[test]
+    fn only_a_full_member_of_the_same_incarnation_can_report_a_removal() {
+        let mut roster = Roster::default();
+        roster.update(vec![record(1, Wants::Auto), record(2, Wants::Worker)]);
+        let mut hears = |peer, json| {
+            let welcome = serde_json::from_str(json).unwrap();
+            roster.take_welcome(MemberId(peer), welcome)
+        };
+        let removed = r#"{"refused": "Removed", "incarnation": ""}"#;
+        let recovered = r#"{"refused": "Removed", "incarnation": "second"}"#;
+        assert_eq!(hears(1, "{}"), Ok(()));
+        assert_eq!(hears(1, removed), Err(Rejection::Removed));
+        assert_eq!(hears(1, recovered), Err(Rejection::Separate));
+        assert_eq!(hears(2, removed), Err(Rejection::Unknown));
+        assert_eq!(hears(2, recovered), Err(Rejection::Unknown));
+    }
+}

@@ -1,0 +1,222 @@
+//! Members on machines of their own. Each has a key, a node and a [`Roster`], and greets its peers
+//! as the production network does.
+//!
+//! A member without a [`Machine`] is like one of several in a process: it admits every peer.
+
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
+use std::time::Duration;
+
+use coracle_api::Revision;
+use coracle_base::Rng;
+use coracle_engine::membership::{Rejection, Roster, Verdict};
+use coracle_engine::{Input, MEMBERS, MemberRecord, PeerMessage};
+use coracle_node::NodeConfig;
+use coracle_raft::{MemberId, Membership};
+
+use super::World;
+use super::task::Process;
+use super::worker::Worker;
+use crate::Class;
+use crate::invariants::minority::Exits;
+use crate::invariants::worker_side::Incarnation;
+use crate::node_config::node_config;
+
+/// The salt that separates the draws of machines and workers from all others.
+const DRAWS: u64 = 0x6d61_6368_696e;
+/// How often a member greets its peers. The production network retries at least every two seconds.
+const GREET_EVERY: Duration = Duration::from_secs(1);
+
+/// The machine of a full member.
+#[derive(Debug)]
+pub(crate) struct Machine {
+    /// The name of the member and of its node.
+    pub(crate) name: String,
+    /// Stands for the member's public key.
+    pub(crate) identity: String,
+    pub(super) incarnation: Incarnation,
+    pub(super) roster: Roster,
+    /// The member list on its disk, with which it greets its peers after a start.
+    saved_list: Vec<MemberRecord>,
+    /// The last change of the member list, and the Raft group, that the roster has seen.
+    followed: Option<(Revision, Membership)>,
+}
+
+/// What the world knows about machines, beside each member's [`Machine`].
+#[derive(Debug)]
+pub(crate) struct Machines {
+    /// The workers, by the names of their nodes.
+    pub(super) workers: BTreeMap<String, Worker>,
+    /// The incarnation that the clients use and the invariants check.
+    pub(super) observed: Incarnation,
+    pub(super) newest: Incarnation,
+    pub(crate) exits: Exits,
+    pub(super) rng: Rng,
+}
+
+impl Machines {
+    pub(super) fn new(seed: u64) -> Self {
+        Self {
+            workers: BTreeMap::new(),
+            observed: Incarnation::default(),
+            newest: Incarnation::default(),
+            exits: Exits::default(),
+            rng: Rng::seeded(seed ^ DRAWS),
+        }
+    }
+}
+
+/// How the two ends of a connection judge each other's keys.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Verdicts {
+    of_sender: Verdict,
+    of_receiver: Verdict,
+}
+
+impl Verdicts {
+    pub(super) fn allow_connection(self) -> bool {
+        self.of_sender.may_connect() && self.of_receiver.may_connect()
+    }
+
+    pub(super) fn allow_message(self, message: &PeerMessage) -> bool {
+        self.of_sender.may_send(message) && self.of_receiver.may_connect()
+    }
+
+    /// A snapshot travels on a bulk connection, which a leaving member does not get.
+    pub(super) fn allow_snapshot(self) -> bool {
+        self.of_sender == Verdict::Known && self.of_receiver == Verdict::Known
+    }
+}
+
+impl World {
+    /// Puts a member on a machine with the name and the key of `record`. The machine has a node.
+    pub(crate) fn install_machine(&mut self, m: usize, record: &MemberRecord) {
+        self.members[m].machine = Some(Machine {
+            name: record.name.clone(),
+            identity: record.identity.clone(),
+            incarnation: self.machines.observed,
+            roster: Roster::default(),
+            saved_list: MemberRecord::all(&self.seen),
+            followed: None,
+        });
+        if self.members[m].is_running() {
+            self.start_machine(m);
+            self.start_member_node(m);
+            self.list_for_member_node(m);
+        }
+    }
+
+    /// The node of a new machine, which registers itself with a free pod range.
+    pub(super) fn machine_node_config(&self, name: &str, role: &str) -> NodeConfig {
+        let mut config = node_config(name);
+        config.labels.insert(role.to_owned(), String::new());
+        let offset = (self.nodes.len() as u32 + 1) << 8;
+        let network = self.options.ranges.pod_network.to_bits() + offset;
+        config.pod_range = (Ipv4Addr::from_bits(network), 24);
+        config
+    }
+
+    /// Gives a starting member the roster of its saved list, and starts its greetings.
+    pub(super) fn start_machine(&mut self, m: usize) {
+        let Some(machine) = &mut self.members[m].machine else {
+            return;
+        };
+        machine.roster = Roster::default();
+        machine.roster.update(machine.saved_list.clone());
+        machine.followed = None;
+        self.update_roster(m);
+        self.greet_later(self.process(m));
+    }
+
+    /// Passes a changed member list or Raft group to a member's roster.
+    pub(super) fn update_roster(&mut self, m: usize) {
+        let member = &mut self.members[m];
+        let (Some(machine), Some(plane)) = (&mut member.machine, &member.plane) else {
+            return;
+        };
+        let listed = plane.view().last_change(&MEMBERS);
+        let group = plane.membership();
+        let is_known = |(last, known): &(Revision, Membership)| *last == listed && known == group;
+        if machine.followed.as_ref().is_some_and(is_known) {
+            return;
+        }
+        machine.followed = Some((listed, group.clone()));
+        machine.roster.follow(plane.view(), group);
+        machine.saved_list = machine.roster.records().cloned().collect();
+    }
+
+    /// How two members judge each other.
+    pub(super) fn verdicts(&self, from: usize, to: usize) -> Verdicts {
+        let sender = &self.members[from];
+        let receiver = &self.members[to];
+        match (&sender.machine, &receiver.machine) {
+            (Some(sending), Some(receiving)) => Verdicts {
+                of_sender: receiving.roster.verdict(sender.id, &sending.identity),
+                of_receiver: sending.roster.verdict(receiver.id, &receiving.identity),
+            },
+            _ => Verdicts {
+                of_sender: Verdict::Known,
+                of_receiver: Verdict::Known,
+            },
+        }
+    }
+
+    /// The machine of a member that would answer a greeting of `from` now.
+    pub(super) fn answering_machine(&self, from: MemberId, m: usize) -> Option<&Machine> {
+        let member = &self.members[m];
+        let answers = member.is_running()
+            && !member.is_behind(self.now.mono)
+            && !self.network.is_cut(from, member.id)
+            && !self.network.is_cut(member.id, from);
+        member.machine.as_ref().filter(|_| answers)
+    }
+
+    fn greet_later(&mut self, process: Process) {
+        let due = self.now.mono + GREET_EVERY;
+        self.sleep_until(process, due, "greets its peers", move |world| {
+            world.greet_later(process);
+            for peer in (0..world.members.len()).filter(|peer| *peer != process.member) {
+                world.greet(process.member, peer);
+            }
+        });
+    }
+
+    /// One handshake. A connection stays open exactly as long as a new one would be accepted, so
+    /// the simulator keeps no connections.
+    fn greet(&mut self, m: usize, peer: usize) {
+        let peer_id = self.members[peer].id;
+        let verdicts = self.verdicts(m, peer);
+        let answering = self.answering_machine(self.members[m].id, peer);
+        let Some(answering) = answering.filter(|_| verdicts.of_receiver.may_connect()) else {
+            return;
+        };
+        let welcome = self.misread(answering.roster.welcome(verdicts.of_sender));
+        let Some(machine) = &mut self.members[m].machine else {
+            return;
+        };
+        match machine.roster.take_welcome(peer_id, welcome) {
+            Err(Rejection::Removed) => {
+                self.tell_member(m, Input::Peer(peer_id, PeerMessage::Removed));
+            }
+            Err(Rejection::Separate) => self.totals.add(Class::SeparateGreetings, 1),
+            Ok(()) | Err(Rejection::Unknown) => {}
+        }
+    }
+
+    /// The process of a machine exits, because it was told of its removal.
+    pub(super) fn check_exit(&self, id: MemberId) {
+        if let Err(broken) = self.machines.exits.check(id) {
+            panic!("{broken}");
+        }
+    }
+
+    /// Whether a node runs the pods of the observed cluster.
+    pub(crate) fn is_observed(&self, node: &str) -> bool {
+        match self.machines.workers.get(node) {
+            Some(worker) => worker.belongs_to(self.machines.observed),
+            None => self
+                .member_with(node)
+                .is_none_or(|m| !self.members[m].is_outside),
+        }
+    }
+}
