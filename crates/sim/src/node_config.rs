@@ -1,6 +1,10 @@
-//! The configuration of an ordinary simulated node.
+//! The configuration of the simulated nodes.
 
 use coracle_node::{Capacity, NodeConfig, RuntimeFeature};
+
+/// The label and the taint of the members' nodes. Only pods that tolerate it run there, because a
+/// removed member takes its volumes with it, which other workloads do not expect.
+pub(crate) const MEMBER_NODE: &str = "example.com/member";
 
 /// A node of four cores whose pods follow the scripts.
 pub(crate) fn node_config(name: &str) -> NodeConfig {

@@ -13,7 +13,8 @@ use serde_json::{Value, json};
 
 use crate::data_directory::DataDirectory;
 use crate::invariants::image_replicas;
-use crate::world::{MEMBER_NODE, Member};
+use crate::node_config::MEMBER_NODE;
+use crate::world::Member;
 use crate::{TestCluster, Ticket, Wants};
 
 /// How long a healed cluster has to copy its images. It covers the time until a lost node is not

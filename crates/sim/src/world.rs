@@ -42,9 +42,8 @@ use crate::trace::Trace;
 use crate::{Mutation, Totals};
 
 pub(crate) use admin::{Delivery, HOST_NAME};
-pub(crate) use keyring::ClusterKeys;
 pub(crate) use member::Member;
-pub(crate) use node::{MEMBER_NODE, SimulatedNode};
+pub(crate) use node::SimulatedNode;
 pub(crate) use request::{Flow, Origin};
 pub use restore::Backup;
 pub(crate) use task::Process;

@@ -14,10 +14,10 @@ use coracle_api::{Object, ObjectKey, Revision};
 use coracle_engine::{CLUSTERS, MEMBERS, MemberRecord, Wants};
 use coracle_raft::MemberId;
 use coracle_store::{Change, View};
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::Checked;
-use crate::world::ClusterKeys;
 
 /// The names of the stored objects.
 const KEYS: &str = "keys";
@@ -29,6 +29,14 @@ pub(crate) struct Ledger {
     pub(crate) credentials: Vec<IssuedCredential>,
     pub(crate) tokens: Vec<IssuedToken>,
     pub(crate) machines: Vec<Machine>,
+}
+
+/// The keys that all full members share.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+pub(crate) struct ClusterKeys {
+    pub(crate) generation: u64,
+    /// Tells the keys of two concurrent replacements apart.
+    pub(crate) ca: String,
 }
 
 /// A certificate or a bearer token.

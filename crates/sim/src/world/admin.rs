@@ -19,14 +19,14 @@ use coracle_raft::MemberId;
 use serde_json::json;
 
 use super::World;
-use super::keyring::{ClusterKeys, Keyring, MemberKeys};
+use super::keyring::{Keyring, MemberKeys};
 use super::request::{Flow, Origin};
 use super::task::{Callback, Process};
 use crate::Class;
 use crate::invariants::Checked;
 use crate::invariants::credentials::{
-    IssuedCredential, IssuedToken, Join, Ledger, Subject, revoked_credentials, revoked_tokens,
-    undone_revocations,
+    ClusterKeys, IssuedCredential, IssuedToken, Join, Ledger, Subject, revoked_credentials,
+    revoked_tokens, undone_revocations,
 };
 
 /// The host name of every joining machine. Once a member has it, the admission appends the id, so

@@ -12,25 +12,16 @@ use coracle_base::Rng;
 use coracle_engine::credentials::{KeyHolder, Keys, NextKeys, Trust};
 use coracle_engine::{PublicKeys, Published as _};
 use coracle_raft::{MemberId, Membership};
-use serde::{Deserialize, Serialize};
 
 use super::task::Process;
 use super::{Member, World};
 use crate::Mutation;
-use crate::invariants::credentials::keys_of_removed_members;
+use crate::invariants::credentials::{ClusterKeys, keys_of_removed_members};
 
 /// How long it takes to write keys into the data directory.
 const SAVE_TIME: Duration = Duration::from_millis(5);
 /// The wait after a failure to publish the admin token, as in production.
 const RETRY: Duration = Duration::from_secs(5);
-
-/// The keys that all full members share.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
-pub(crate) struct ClusterKeys {
-    pub(crate) generation: u64,
-    /// Tells the keys of two concurrent replacements apart.
-    pub(crate) ca: String,
-}
 
 /// The cluster's keys, and one member's admin token.
 #[derive(Debug)]

@@ -12,13 +12,14 @@ use coracle_raft::{MemberId, PersistId, ReadId};
 use coracle_store::{Store, View};
 
 use super::controller::Controllers;
-use super::keyring::{ClusterKeys, Keyring};
+use super::keyring::Keyring;
 use super::machine::Machine;
 use super::mutant::half;
 use super::request::{Flow, Origin, Proposer};
 use super::{Event, Settings, World};
 use crate::disk::Disk;
 use crate::invariants::Invariants;
+use crate::invariants::credentials::ClusterKeys;
 use crate::{Class, Mutation};
 
 /// One member.

@@ -23,8 +23,6 @@ use super::request::{Flow, Origin};
 use super::{Call, Event, World};
 use crate::disk::{LATENCY, latency};
 
-pub(crate) use member_node::MEMBER_NODE;
-
 /// How long a node waits before it looks for a member again.
 const RECONNECT_WAIT: Duration = Duration::from_secs(1);
 

@@ -8,9 +8,8 @@ use coracle_api::{ObjectKey, Revision};
 use coracle_engine::Wants;
 use coracle_store::View;
 
-use super::{Ledger, is_removed, key_generation, state_before};
+use super::{ClusterKeys, Ledger, is_removed, key_generation, state_before};
 use crate::invariants::{Broken, Checked};
-use crate::world::ClusterKeys;
 
 /// A machine with this token entered the member list at `revision`.
 pub(super) fn listed(ledger: &Ledger, view: &View, revision: Revision, token: usize) -> Checked {

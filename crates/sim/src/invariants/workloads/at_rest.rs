@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use super::{budgets, condition, is_finished, is_terminating, number};
 use crate::invariants::replica_bounds::is_active;
-use crate::world::MEMBER_NODE;
+use crate::node_config::MEMBER_NODE;
 
 /// An object under the check.
 struct Subject<'a> {

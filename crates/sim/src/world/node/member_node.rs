@@ -12,11 +12,8 @@ use serde_json::json;
 
 use super::{Host, SimulatedNode};
 use crate::data_directory::{DataDirectory, VOLUMES};
+use crate::node_config::MEMBER_NODE;
 use crate::world::{Event, World};
-
-/// The label and the taint of the members' nodes. Only pods that tolerate it run there, because a
-/// removed member takes its volumes with it, which other workloads do not expect.
-pub(crate) const MEMBER_NODE: &str = "example.com/member";
 
 impl World {
     /// Starts the node of a member from its checkpoint, if the members have nodes. Its agent
