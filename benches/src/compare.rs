@@ -11,12 +11,8 @@ use anyhow::ensure;
 use serde_json::{Value, json};
 use tokio::sync::Barrier;
 
-use crate::load::{
-    Api, ApiConnection, Load, Writes, {self},
-};
-use crate::program::{
-    Node, {self},
-};
+use crate::load::{self, Api, ApiConnection, Load, Writes};
+use crate::program::{self, Node};
 use crate::report::process_cpu;
 use crate::scale::{Fleet, progress};
 use crate::{Report, Target};

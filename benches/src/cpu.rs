@@ -8,9 +8,7 @@ use coracle::Cluster;
 use coracle::api::{Method, Request, UserInfo};
 use serde_json::{Value, json};
 
-use crate::client::{
-    Reads, Version, Work, {self},
-};
+use crate::client::{self, Reads, Version, Work};
 use crate::load::Measured;
 use crate::objects::{PODS, count, post, send, until_gone};
 use crate::report::CpuTime;

@@ -14,9 +14,7 @@ use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use crate::objects::PODS;
-use crate::program::{
-    Node, Process, output, until, {self},
-};
+use crate::program::{self, Node, Process, output, until};
 use crate::report::{process_cpu, process_memory};
 use crate::{Report, Target};
 

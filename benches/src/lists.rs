@@ -7,9 +7,7 @@ use coracle::Cluster;
 use coracle::api::Request;
 use serde_json::json;
 
-use crate::client::{
-    Reads, Version, Work, {self},
-};
+use crate::client::{self, Reads, Version, Work};
 use crate::objects::{PODS, create_pods, get, send};
 use crate::report::{CpuTime, median, timed};
 use crate::{Report, Target};

@@ -14,9 +14,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use serde_json::Value;
 use tokio::net::TcpStream;
 
-use crate::client::{
-    Order, Version, Work, {self},
-};
+use crate::client::{self, Order, Version, Work};
 
 /// How many bytes a value has.
 const VALUE: usize = 1 << 10;

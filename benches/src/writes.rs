@@ -6,9 +6,7 @@ use anyhow::ensure;
 use coracle::Cluster;
 use serde_json::{Value, json};
 
-use crate::client::{
-    Creates, Work, {self},
-};
+use crate::client::{self, Creates, Work};
 use crate::objects::{PODS, count, pod};
 use crate::report::CpuTime;
 use crate::{Report, Target};

@@ -8,9 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use serde_json::{Value, json};
 
-use crate::harness::machines::{
-    leader, row, table, token, {self},
-};
+use crate::harness::machines::{self, leader, row, table, token};
 use crate::harness::{Cluster, Http, Token, eventually};
 use crate::kill_loop::{CONFIG_MAPS, EXAMPLE, StopOnDrop, name, whole, write};
 use crate::tests;

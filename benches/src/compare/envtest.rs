@@ -16,9 +16,7 @@ use tokio::net::TcpStream;
 
 use crate::load::Api;
 use crate::members::free_address;
-use crate::program::{
-    Process, {self},
-};
+use crate::program::{self, Process};
 use crate::report::median;
 use crate::{Report, Target};
 

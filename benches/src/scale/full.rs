@@ -9,9 +9,7 @@ use serde_json::{Value, json};
 
 use super::fleet::{Fleet, NAME, PATIENCE, load, resident, until_quiet};
 use super::{Size, progress};
-use crate::client::{
-    Reads, Version, Work, {self},
-};
+use crate::client::{self, Reads, Version, Work};
 use crate::lists::TABLE;
 use crate::load::Measured;
 use crate::objects::{PODS, count, get, pod, post, send};

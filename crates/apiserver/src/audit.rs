@@ -14,9 +14,7 @@ use serde_json::{Map, Value, json};
 
 use crate::options::ServerOptions;
 use crate::request::Verb;
-use crate::request::path::{
-    Target, {self},
-};
+use crate::request::path::{self, Target};
 use crate::route::resource_attributes;
 pub use policy::{Level, Policy, Stage};
 

@@ -18,9 +18,7 @@ use crate::extension::{aggregator, custom};
 use crate::options::ServerOptions;
 use crate::request::Verb;
 use crate::request::negotiate::{Encoding, Shown, negotiate};
-use crate::request::path::{
-    ResourcePath, Target, {self},
-};
+use crate::request::path::{self, ResourcePath, Target};
 use crate::step::Step;
 use crate::{discovery, health, store_quota, subresource, verb};
 

@@ -20,9 +20,7 @@ use coracle_store::{Change, View};
 use self::custom::Converter;
 use crate::answer::Presenter;
 use crate::context::Context;
-use crate::derived::node_lease::{
-    Heartbeats, {self},
-};
+use crate::derived::node_lease::{self, Heartbeats};
 use crate::extension::webhook::Calls;
 use crate::request::negotiate::Encoding;
 use crate::request::options::ListOptions;

@@ -4,9 +4,7 @@
 use crate::error::{ISSUES_MAX, Issue};
 use crate::node::{Access, Literal, Node, Select};
 use crate::parse::{Expr, Form, parse};
-use crate::types::{
-    Kind, unescape, {self},
-};
+use crate::types::{self, Kind, unescape};
 use crate::value::Val;
 use crate::{CompileError, Env, Program, Type};
 

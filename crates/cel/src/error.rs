@@ -1,8 +1,6 @@
 //! The errors of compilation and evaluation, in the words of Kubernetes and cel-go.
 
-use std::fmt::{
-    Write as _, {self},
-};
+use std::fmt::{self, Write as _};
 
 /// A compilation reports at most this many issues, as cel-go does.
 pub(crate) const ISSUES_MAX: usize = 100;

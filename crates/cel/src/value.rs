@@ -14,9 +14,7 @@ use crate::library::authorizer::Stage;
 use crate::library::url::Url;
 use crate::library::{convert, time};
 use crate::meter::{BYTES_PER_STEP, Fault, Meter, Outcome, fault};
-use crate::types::{
-    Kind, unescape, {self},
-};
+use crate::types::{self, Kind, unescape};
 use crate::{Check, Pattern, Type};
 
 /// Functions follow nested values to this depth, which is more than a stored object has.

@@ -22,9 +22,7 @@ use http_body_util::BodyExt as _;
 use serde_json::Value;
 
 use crate::args::Which;
-use crate::kubeconfig::{
-    Entry, {self},
-};
+use crate::kubeconfig::{self, Entry};
 use crate::terminal::note;
 use crate::{caller, server_file};
 use transport::{Body, HttpClient, SendError, Transport};

@@ -4,16 +4,12 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail};
-use coracle::program::{
-    Report, Verb, {self},
-};
+use coracle::program::{self, Report, Verb};
 use coracle::{Applied, ApplyOptions, Manifest};
 use coracle_routes::table::{Apply, Delete};
 use sha2::{Digest as _, Sha256};
 
-use crate::connection::{
-    Connection, {self},
-};
+use crate::connection::{self, Connection};
 use crate::terminal::say;
 
 /// The objects and images read from the manifests.

@@ -5,21 +5,15 @@
 //! needs no sync, and damage to it is harmless. It stays after a stop and is overwritten in place,
 //! because a start on a full disk could not create it.
 
-use std::fs::{
-    File, OpenOptions, TryLockError, {self},
-};
-use std::io::{
-    Write as _, {self},
-};
+use std::fs::{self, File, OpenOptions, TryLockError};
+use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail};
 use serde::{Deserialize, Serialize};
 
-use crate::connection::{
-    Connection, {self},
-};
+use crate::connection::{self, Connection};
 use crate::kubeconfig::Entry;
 use crate::terminal::note;
 

@@ -7,16 +7,12 @@
 //! it ends. So the reader notices every change, gap, cut and mixture. The key of a backup opens the
 //! whole cluster.
 
-use std::io::{
-    Read, {self},
-};
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use coracle_base::Timestamp;
-use coracle_base::wire::{
-    Damage, {self},
-};
+use coracle_base::wire::{self, Damage};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 

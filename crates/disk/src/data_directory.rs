@@ -8,9 +8,7 @@ use std::sync::Arc;
 
 use coracle_raft::MemberId;
 
-use crate::files::{
-    Files, folder_of, machine, make_folders, {self},
-};
+use crate::files::{self, Files, folder_of, machine, make_folders};
 use crate::seal::{Sealer, random};
 use crate::wal::snapshot_file;
 use crate::{Error, ErrorKind, Remedy, durable};

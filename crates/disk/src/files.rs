@@ -4,12 +4,8 @@
 //! promises no more.
 
 use std::fmt::Debug;
-use std::fs::{
-    OpenOptions, TryLockError, {self},
-};
-use std::io::{
-    ErrorKind, Read, Seek, Write, {self},
-};
+use std::fs::{self, OpenOptions, TryLockError};
+use std::io::{self, ErrorKind, Read, Seek, Write};
 use std::path::Path;
 use std::sync::Arc;
 

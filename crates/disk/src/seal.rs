@@ -14,9 +14,7 @@ use ring::rand::{SecureRandom as _, SystemRandom};
 use ring::{hmac, pbkdf2};
 use sha2::{Digest as _, Sha256};
 
-use crate::files::{
-    Files, {self},
-};
+use crate::files::{self, Files};
 use crate::{Error, ErrorKind, Remedy, durable};
 
 /// The layout of a sealed text; a newer one is refused.

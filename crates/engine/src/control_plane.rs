@@ -20,9 +20,7 @@ use crate::feature_level::{Levels, OWN_PROPOSAL};
 use crate::forward::{Accepted, Forwards};
 use crate::leader::Leader;
 use crate::leader::key_value_gc::Removal;
-use crate::membership::autopilot::{
-    Autopilot, AutopilotOptions, {self},
-};
+use crate::membership::autopilot::{self, Autopilot, AutopilotOptions};
 use crate::membership::members::{MEMBERS, MemberRecord, Wants};
 use crate::quorum::QuorumMonitor;
 use crate::reserve::Reserve;

@@ -2,9 +2,7 @@
 //!
 //! Plain data. A member is known by its connection, so no message names its sender.
 
-use coracle_base::wire::{
-    Damage, {self},
-};
+use coracle_base::wire::{self, Damage};
 use coracle_raft::{MemberId, Message};
 use coracle_store::Transaction;
 use serde::{Deserialize, Serialize};

@@ -3,9 +3,7 @@
 //! A first start waits for the digest, and ring is faster than sha2 on processors without SHA
 //! instructions.
 
-use std::fs::{
-    File, {self},
-};
+use std::fs::{self, File};
 use std::io::{Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 

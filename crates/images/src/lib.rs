@@ -12,7 +12,6 @@
 //! The crate decides nothing: when to fetch an image, as which user, and which images to remove is
 //! the node agent's decision.
 
-#![warn(missing_docs)]
 #![cfg_attr(
     not(feature = "registry"),
     allow(

@@ -21,9 +21,7 @@ use bytes::Bytes;
 use coracle_api::resources::{KEY_VALUES, NAMESPACES, PODS, SERVICE_ACCOUNTS};
 use coracle_api::{Attributes, Object, ObjectKey, Uid, canonical_json};
 use coracle_apiserver::ServerOptions;
-use coracle_apiserver::store_quota::{
-    Priority, {self},
-};
+use coracle_apiserver::store_quota::{self, Priority};
 use coracle_runtime::{KeyValueAnswer, KeyValueCall, KeyValueError};
 use coracle_store::{DeferredOp, Precondition, Transaction, View, Write};
 use serde_json::json;

@@ -7,9 +7,7 @@ use std::collections::BTreeSet;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use coracle_api::json::{
-    text, {self},
-};
+use coracle_api::json::{self, text};
 use coracle_api::manifest::{ASSUME_NAMESPACE, REPORT_STAGE};
 use coracle_api::name::path_segment_name;
 use coracle_api::resources::{CONFIG_MAPS, SECRETS};

@@ -3,9 +3,7 @@
 use std::fmt;
 use std::sync::Arc;
 
-use coracle_api::json::{
-    items, text, {self},
-};
+use coracle_api::json::{self, items, text};
 use coracle_api::resources::{ENDPOINT_SLICES, SERVICES};
 use coracle_api::schema::Shape;
 use coracle_api::typed::SERVICE_NAME_LABEL;

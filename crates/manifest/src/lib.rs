@@ -16,9 +16,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use coracle_api::codec::yaml::{
-    Outline, Position, Source, {self},
-};
+use coracle_api::codec::yaml::{self, Outline, Position, Source};
 use coracle_api::json::text;
 use coracle_api::name::path_segment_name;
 use coracle_api::{GroupVersion, Registry, Status};

@@ -5,9 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_api::codec::percent;
-use coracle_api::json::{
-    text, {self},
-};
+use coracle_api::json::{self, text};
 use coracle_api::manifest::{ASSUME_NAMESPACE, REPLACE_KUBECTL, REPORT_STAGE, Stage};
 use coracle_api::{ObjectKey, Revision, Status};
 use coracle_store::View;

@@ -4,9 +4,7 @@
 use std::collections::BTreeSet;
 
 use coracle_api::codec::percent;
-use coracle_api::json::{
-    text, {self},
-};
+use coracle_api::json::{self, text};
 use coracle_api::name::dns_label;
 use coracle_api::typed::AnyObject;
 use coracle_api::well_known::ENDPOINTS_MANAGED_BY_LABEL;
@@ -15,9 +13,7 @@ use serde_json::{Value, json};
 
 use super::apply_set::{ApplySet, Parent};
 use super::caller::Caller;
-use super::item::{
-    Action, Identity, Item, {self},
-};
+use super::item::{self, Action, Identity, Item};
 use super::options::ApplyOptions;
 use super::served::{Discovery, Served};
 use super::{Entry, OBJECTS_MAX};

@@ -3,9 +3,7 @@
 
 use super::apply_set::ApplySet;
 use super::caller::Caller;
-use super::item::{
-    Action, Item, {self},
-};
+use super::item::{self, Action, Item};
 use super::options::ApplyOptions;
 use super::pass::Pass;
 use super::prune::Leftovers;

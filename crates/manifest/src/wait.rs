@@ -16,9 +16,7 @@ use coracle_store::View;
 use super::caller::{Caller, Interrupted};
 use super::item::{Action, Item};
 use super::report::{FAILURES_MAX, Report, one_line};
-use crate::condition::{
-    Progress, {self},
-};
+use crate::condition::{self, Progress};
 
 /// An object that is not ready or gone yet.
 struct Awaited {

@@ -62,9 +62,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::config::{ClusterClock, ClusterConfig, needs_daemon};
 use crate::control_loop::{ControlLoop, Disk, Waits};
-use crate::data_plane::{
-    Ways, WeakApi, {self},
-};
+use crate::data_plane::{self, Ways, WeakApi};
 use crate::{restart, start};
 
 /// The bytes of log after which a single member in memory drops its applied entries.

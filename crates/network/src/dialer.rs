@@ -20,9 +20,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use tokio_util::compat::TokioAsyncReadCompatExt as _;
 
-use crate::scale_to_zero::{
-    Hold, {self},
-};
+use crate::scale_to_zero::{self, Hold};
 use crate::traffic::Open;
 use crate::{DataPlane, dns};
 

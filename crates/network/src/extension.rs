@@ -27,9 +27,7 @@ use tokio::time::Instant;
 use tokio_util::compat::{FuturesAsyncReadCompatExt as _, TokioAsyncReadCompatExt as _};
 
 use crate::DataPlane;
-use crate::dialer::{
-    ServicePort, {self},
-};
+use crate::dialer::{self, ServicePort};
 use crate::scale_to_zero::is_scaled;
 use crate::tunnel::{StreamPermit, proxy};
 

@@ -6,9 +6,7 @@
 pub mod parts;
 
 use std::collections::BTreeMap;
-use std::io::{
-    Read, {self},
-};
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use coracle_api::resources::{NAMESPACES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES};
@@ -29,13 +27,9 @@ use coracle_store::{Entry, Store, StoreOptions, Transaction, View, Write};
 use serde_json::Value;
 
 use self::parts::Part;
-use crate::claims::{
-    VOLUMES, {self},
-};
+use crate::claims::{self, VOLUMES};
 use crate::images::{IMAGE_BYTES_MAX, ImageDirectory};
-use crate::volumes::{
-    archive, {self},
-};
+use crate::volumes::{self, archive};
 
 /// A summary of a verified backup.
 ///

@@ -5,9 +5,7 @@
 //! The format is CRI's: `<time> <stream> <F|P> <text>`. This module decides nothing about pods.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::fs::{
-    File, OpenOptions, {self},
-};
+use std::fs::{self, File, OpenOptions};
 use std::io::{BufRead as _, BufReader, Seek as _, SeekFrom, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};

@@ -25,9 +25,7 @@ use tokio::task::JoinHandle;
 use crate::image_copies::{Copies, ImageNodes};
 use crate::images::Images;
 use crate::logs::LogStore;
-use crate::usage::{
-    Book, {self},
-};
+use crate::usage::{self, Book};
 use crate::volumes::VolumeNodes;
 
 mod checkpoint;

@@ -5,9 +5,7 @@ pub(crate) mod archive;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::io::{
-    Seek as _, SeekFrom, Write as _, {self},
-};
+use std::io::{self, Seek as _, SeekFrom, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 use std::time::{Duration, SystemTime};
@@ -23,9 +21,7 @@ use coracle_routes::types::{TransferParameters, UploadParameters};
 use futures_util::{TryFutureExt as _, stream};
 use tempfile::TempDir;
 
-use crate::claims::{
-    VOLUMES, {self},
-};
+use crate::claims::{self, VOLUMES};
 
 /// The folders of a data directory for files on their way into a volume, for the archives of
 /// restores, and for the marks of the volumes that `snapshot restore` has made.

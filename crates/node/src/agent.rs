@@ -16,9 +16,7 @@ use coracle_runtime::{ContainerId, RuntimeCommand, RuntimeEvent, Usage};
 use crate::address::Addresses;
 use crate::context::{Context, Purpose, Shared};
 use crate::eviction::image_gc::{ImageCollector, Listing};
-use crate::node_status::{
-    NodeReport, {self},
-};
+use crate::node_status::{self, NodeReport};
 use crate::objects::Objects;
 use crate::{Checkpoint, Heartbeat, Input, NodeConfig, Output, RequestId, Signal, reasons};
 

@@ -17,9 +17,7 @@ use std::time::Duration;
 
 use coracle_api::annotations::outgoing::ALLOWED_HOSTS;
 use coracle_api::events::EventType;
-use coracle_api::typed::{
-    List, VolumeMount, {self},
-};
+use coracle_api::typed::{self, List, VolumeMount};
 use coracle_base::{Backoff, Instant, Timestamp};
 use coracle_runtime::{
     ContainerError, ContainerId, ContainerSpec, Exit, Login, Mount, ProbeId, ProbeResult,

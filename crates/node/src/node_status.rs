@@ -5,9 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use coracle_api::annotations::interfaces::{
-    IMAGE_IMPORTS, ImageImports, {self},
-};
+use coracle_api::annotations::interfaces::{self, IMAGE_IMPORTS, ImageImports};
 use coracle_api::cluster::images::{CONTAINER_IMAGES, Pulled};
 use coracle_api::events::{EventRecord, EventType};
 use coracle_api::resources::NODES;

@@ -11,12 +11,8 @@ use coracle_api::typed::{DownwardAPIVolumeFile, KeySource, List, Volume, VolumeP
 use coracle_runtime::{PullPolicy, VolumeFile, VolumeSource};
 
 use crate::objects::{Data, Objects};
-use crate::pod_worker::tokens::{
-    Tokens, {self},
-};
-use crate::spec::budget::{
-    Budget, {self},
-};
+use crate::pod_worker::tokens::{self, Tokens};
+use crate::spec::budget::{self, Budget};
 use crate::spec::credentials;
 use crate::spec::downward::Downward;
 use crate::spec::pod_spec::{PodView, non_empty};

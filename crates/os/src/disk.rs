@@ -1,9 +1,7 @@
 //! The space of a file system, and the calls that make names durable.
 
 use std::fs;
-use std::io::{
-    ErrorKind, {self},
-};
+use std::io::{self, ErrorKind};
 use std::path::Path;
 
 #[cfg(windows)]

@@ -30,9 +30,7 @@ use tokio_util::either::Either;
 use tokio_util::sync::CancellationToken;
 
 use super::bulk::PeerHandler;
-use super::credentials::{
-    BULK, CONTROL, Credentials, PATH, {self},
-};
+use super::credentials::{self, BULK, CONTROL, Credentials, PATH};
 use super::frame;
 use super::paths::{Path, Paths, Transport};
 use super::roster::SharedRoster;

@@ -2,18 +2,14 @@
 //! the disk.
 
 use std::fmt;
-use std::io::{
-    BufWriter, Read, Write, {self},
-};
+use std::io::{self, BufWriter, Read, Write};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use coracle_replica::replica::Replica;
 use coracle_routes::Operation;
 use futures_util::future::BoxFuture;
-use futures_util::stream::{
-    BoxStream, {self},
-};
+use futures_util::stream::{self, BoxStream};
 use futures_util::{FutureExt as _, StreamExt as _};
 use http::Method;
 use tokio::sync::mpsc;

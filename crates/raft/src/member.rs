@@ -12,9 +12,7 @@ use std::fmt;
 use std::time::Duration;
 
 use coracle_base::{Instant, Now, Rng};
-use raft::eraftpb::{
-    Entry, {self},
-};
+use raft::eraftpb::{self, Entry};
 use raft::{RawNode, SnapshotStatus, StateRole};
 
 use self::quiescence::Quiescence;

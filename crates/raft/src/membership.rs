@@ -4,12 +4,10 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use coracle_base::wire::{
-    Damage, {self},
-};
+use coracle_base::wire::{self, Damage};
 use raft::RawNode;
 use raft::eraftpb::{
-    ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, ConfState, {self},
+    self, ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, ConfState,
 };
 use serde::{Deserialize, Serialize};
 

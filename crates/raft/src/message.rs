@@ -4,12 +4,8 @@
 use std::fmt;
 
 use bytes::Bytes;
-use coracle_base::wire::{
-    Damage, {self},
-};
-use raft::eraftpb::{
-    ConfState, Entry, EntryType, MessageType, Snapshot, {self},
-};
+use coracle_base::wire::{self, Damage};
+use raft::eraftpb::{self, ConfState, Entry, EntryType, MessageType, Snapshot};
 use serde::{Deserialize, Serialize, Serializer};
 
 use crate::{EntryKind, LogEntry, MemberId, Membership, SnapshotMark};

@@ -23,9 +23,7 @@ use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::clock::Clock;
-use crate::inbox::{
-    Message, {self},
-};
+use crate::inbox::{self, Message};
 
 /// How long a member that stops waits for another one to lead.
 const HAND_OVER_WAIT: Duration = Duration::from_secs(1);

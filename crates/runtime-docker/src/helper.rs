@@ -14,9 +14,7 @@ use tokio::io::{AsyncWriteExt as _, DuplexStream, duplex};
 use tokio_util::compat::TokioAsyncReadCompatExt as _;
 
 use crate::engine::{Engine, sentence};
-use crate::machine::{
-    Errand, {self},
-};
+use crate::machine::{self, Errand};
 use crate::watch;
 
 /// Where the container has this program.

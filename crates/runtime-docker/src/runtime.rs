@@ -28,9 +28,7 @@ use tokio::sync::{mpsc, watch};
 use tokio_util::compat::TokioAsyncReadCompatExt as _;
 
 use crate::container::{exec, logs, session, stats};
-use crate::images::{
-    DockerImage, {self},
-};
+use crate::images::{self, DockerImage};
 use crate::options::DockerOptions;
 use crate::pod::PodWorker;
 use crate::shared::{CHANGE_PERMITS, Shared, State, Tracked};

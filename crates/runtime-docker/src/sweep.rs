@@ -12,14 +12,10 @@ use bollard::query_parameters::{
     ListContainersOptions, ListNetworksOptions, ListVolumesOptions, RemoveVolumeOptions,
 };
 use coracle_api::Uid;
-use futures_util::stream::{
-    StreamExt as _, {self},
-};
+use futures_util::stream::{self, StreamExt as _};
 
 use crate::engine::sentence;
-use crate::labels::{
-    Labels, {self},
-};
+use crate::labels::{self, Labels};
 use crate::owner::{Life, Owner};
 use crate::{cgroup, machine, watch};
 

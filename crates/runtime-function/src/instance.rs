@@ -10,9 +10,7 @@ use std::time::{Duration, Instant};
 use coracle_runtime::{ContainerSpec, Exit, LogStream, RuntimeEvent, RuntimeHost, Sandbox, Usage};
 use coracle_sandbox::invocation;
 use coracle_sandbox::pod_files::TERMINATION_MESSAGE_MAX;
-use coracle_sandbox::volume::{
-    Prepared, {self},
-};
+use coracle_sandbox::volume::{self, Prepared};
 use futures_util::future::BoxFuture;
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;

@@ -16,9 +16,7 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot, watch};
 use wasmtime::Store;
 use wasmtime::component::Accessor;
 
-use crate::calls::library::{
-    Library, {self},
-};
+use crate::calls::library::{self, Library};
 use crate::compiler::program::{Code, Command, Entry, Program};
 use crate::container::guest::environment::{Environment, Stdio};
 use crate::container::guest::{Guest, States, charge_last_fuel};

@@ -22,8 +22,6 @@
 //!   and `compiled/` (machine code, by digest and engine). Only this crate writes to `compiled/`,
 //!   because it runs that code unchecked.
 
-#![warn(missing_docs)]
-
 mod error;
 mod options;
 

@@ -31,9 +31,7 @@ use crate::cpu::slices::{Slicing, Ticker, WITH_FILES_MAX};
 use crate::error::Error;
 use crate::exec::session;
 use crate::network::Side;
-use crate::network::probe::{
-    Target, {self},
-};
+use crate::network::probe::{self, Target};
 use crate::options::{Placement, WasmOptions};
 use crate::pod::PodWorker;
 use crate::shared::{PullRequest, Shared};

@@ -3,9 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use coracle_api::annotations::interfaces::{
-    IMAGE_IMPORTS, ImageImports, {self},
-};
+use coracle_api::annotations::interfaces::{self, IMAGE_IMPORTS, ImageImports};
 use coracle_api::well_known::WORKER_ROLE;
 use coracle_api::workload::taint::Taint;
 use coracle_api::{Fields, Object, ObjectKey, Uid, typed};

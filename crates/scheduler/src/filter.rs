@@ -7,9 +7,7 @@ use coracle_api::workload::taint::{Taint, UNSCHEDULABLE};
 use crate::affinity::Surroundings;
 use crate::cluster_view::{ClusterView, Node};
 use crate::pod_info::PodInfo;
-use crate::reasons::{
-    Refusal, {self},
-};
+use crate::reasons::{self, Refusal};
 use crate::resources::Resources;
 
 /// Why a node does not take a pod; `None` when it does.

@@ -19,9 +19,7 @@ use crate::cluster_view::ClusterView;
 use crate::decision::Victim;
 use crate::filter::refusal;
 use crate::pod_info::PodInfo;
-use crate::reasons::{
-    Refusal, summary, {self},
-};
+use crate::reasons::{self, Refusal, summary};
 
 /// How many nodes are tried: Kubernetes tries a tenth of them, at least this many; here a step is
 /// bounded.

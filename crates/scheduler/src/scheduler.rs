@@ -23,9 +23,7 @@ use crate::decision::Decision;
 use crate::pod_info::{PodInfo, Shared};
 use crate::preempt::{Preemption, preempt};
 use crate::queue::Queue;
-use crate::reasons::{
-    summary, {self},
-};
+use crate::reasons::{self, summary};
 use crate::volumes::Volumes;
 
 /// The pods with this `schedulerName` are ours.

@@ -9,12 +9,8 @@ use std::sync::Arc;
 
 use coracle_api::resources::PERSISTENT_VOLUMES;
 use coracle_api::selector::NodeTerm;
-use coracle_api::storage::{
-    Decoded, NO_PROVISIONER, SELECTED_NODE, attribute, {self},
-};
-use coracle_api::typed::{
-    PersistentVolume, PersistentVolumeClaim, Pod, StorageClass, {self},
-};
+use coracle_api::storage::{self, Decoded, NO_PROVISIONER, SELECTED_NODE, attribute};
+use coracle_api::typed::{self, PersistentVolume, PersistentVolumeClaim, Pod, StorageClass};
 use coracle_api::workload::taint::{NOT_READY, UNREACHABLE};
 use coracle_api::{Object, ObjectKey};
 use coracle_store::View;

@@ -4,12 +4,8 @@
 //! wait while the queue is full, so the log misses none. The end of a stream cannot wait, and is
 //! only counted when the queue is full.
 
-use std::fs::{
-    File, OpenOptions, {self},
-};
-use std::io::{
-    Write as _, {self},
-};
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
 use coracle_apiserver::audit::Policy;

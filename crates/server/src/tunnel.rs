@@ -13,9 +13,7 @@ use coracle_api::resources::PODS;
 use coracle_api::{ObjectKey, Reason, Status, Uid};
 use coracle_apiserver::{LogOptions, SessionStreams, TunnelSpec};
 use coracle_network::dialer::is_fake;
-use coracle_network::tunnel::{
-    port_forward, proxy, session, {self},
-};
+use coracle_network::tunnel::{self, port_forward, proxy, session};
 use coracle_node_driver::logs::{Instance, LogQuery, LogStore};
 use coracle_peers::Network;
 use coracle_raft::MemberId;

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use coracle_api::{Reason, Status, UserInfo};
 use coracle_base::wire;
 use coracle_engine::worker::{
-    ApiCall, CONFIRM_EVERY, Call, Feed, Item, Permitted, Position, VERSION, {self},
+    self, ApiCall, CONFIRM_EVERY, Call, Feed, Item, Permitted, Position, VERSION,
 };
 use coracle_engine::{Input, MemberRecord};
 use coracle_peers::worker::{CALL, CALL_BYTES_MAX, FEED, Reply};

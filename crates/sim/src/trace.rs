@@ -1,9 +1,7 @@
 //! The trace of a run: a digest of all events, and the last lines for debugging a failure.
 
 use std::collections::VecDeque;
-use std::fmt::{
-    Write as _, {self},
-};
+use std::fmt::{self, Write as _};
 
 use coracle_base::Instant;
 use sha2::{Digest as _, Sha256};

@@ -1,15 +1,9 @@
 //! The format of Spin's applications: from a locked application and its container to components and
 //! a router.
 
-use std::fs::{
-    File, {self},
-};
-use std::io::{
-    Read as _, Write as _, {self},
-};
-use std::path::{
-    Path, PathBuf, {self},
-};
+use std::fs::{self, File};
+use std::io::{self, Read as _, Write as _};
+use std::path::{self, Path, PathBuf};
 use std::sync::Arc;
 
 use base64::Engine as _;
@@ -17,12 +11,8 @@ use base64::prelude::BASE64_STANDARD_NO_PAD;
 use coracle_runtime_wasm::{Application, ApplicationFormat, ApplicationSource, Component};
 
 use crate::hosts::Hosts;
-use crate::locked::{
-    Content, Locked, {self},
-};
-use crate::router::{
-    Routes, SpinRouter, {self},
-};
+use crate::locked::{self, Content, Locked};
+use crate::router::{self, Routes, SpinRouter};
 use crate::settings::{RUNTIME_CONFIG, Settings, Variables};
 
 /// The most bytes of all components' files. Each level of each path counts as a block, which bounds

@@ -13,9 +13,7 @@ use sha2::{Digest as _, Sha256};
 
 use crate::adapt::componentized;
 use crate::application::inside;
-use crate::locked::{
-    Locked, {self},
-};
+use crate::locked::{self, Locked};
 use crate::router::Routes;
 
 /// The most bytes of the programs and files. A node imports no larger archive.

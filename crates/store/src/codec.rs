@@ -3,9 +3,7 @@
 mod snapshot;
 
 use bytes::Bytes;
-use coracle_base::wire::{
-    Damage, {self},
-};
+use coracle_base::wire::{self, Damage};
 
 use crate::{CodecError, Entry};
 

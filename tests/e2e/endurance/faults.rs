@@ -7,9 +7,7 @@ use fastrand::Rng;
 use serde_json::Value;
 use tokio::runtime::Handle;
 
-use super::greedy::{
-    Greed, {self},
-};
+use super::greedy::{self, Greed};
 use super::members::Members;
 use super::shared::{JSON, Phase, Shared, clock};
 use super::{NAMES, say, say_figures};

@@ -1,9 +1,7 @@
 //! The small machine of a member: a memory cgroup, few descriptors, and a file system that can fill
 //! up and lose its power.
 
-use std::fs::{
-    File, {self},
-};
+use std::fs::{self, File};
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;

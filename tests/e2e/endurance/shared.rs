@@ -9,9 +9,7 @@ use kube::client::Body;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use crate::harness::http::{
-    Answer, {self},
-};
+use crate::harness::http::{self, Answer};
 
 /// How long a client waits for an answer: less than the server does, so that some answers are lost.
 const PATIENCE: Duration = Duration::from_secs(10);

@@ -1,9 +1,7 @@
 //! A cluster in a process of its own, for tests of the program: its output, its exit, and its
 //! leftovers.
 
-use std::fs::{
-    File, {self},
-};
+use std::fs::{self, File};
 use std::net::Ipv4Addr;
 use std::ops::Deref;
 use std::path::PathBuf;

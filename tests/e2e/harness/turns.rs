@@ -7,9 +7,7 @@ use std::thread::available_parallelism;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::address;
-use super::needs::{
-    Need, {self},
-};
+use super::needs::{self, Need};
 
 /// How many tests run at a time for each processor: they wait most of the time.
 const TESTS_A_PROCESSOR: usize = 3;

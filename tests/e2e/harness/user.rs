@@ -10,9 +10,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use super::http::{Http, Token};
-use super::kubectl::{
-    Ran, {self},
-};
+use super::kubectl::{self, Ran};
 use super::wait::eventually;
 
 /// A user with a temporary home directory.

@@ -2,7 +2,7 @@
 //! it.
 
 use coracle_base::wire::{
-    Damage, {self},
+    Damage, self,
 };
 use coracle_base::{Now, Rng};
 use coracle_raft::{

@@ -4,10 +4,10 @@
 //! It needs only the standard library, so `rustc` builds it alone.
 
 use std::fs::{
-    OpenOptions, {self},
+    OpenOptions, self,
 };
 use std::io::{
-    BufRead as _, BufReader, Write as _, {self},
+    BufRead as _, BufReader, Write as _, self,
 };
 use std::net::{TcpListener, TcpStream};
 

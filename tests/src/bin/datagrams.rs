@@ -1,9 +1,7 @@
 //! Datagrams for the tests' containers. `serve PORT` echoes each one after the machine's name.
 //! `ask ADDRESS:PORT TEXT` sends until it gets an answer, and prints that.
 
-use std::io::{
-    Write as _, {self},
-};
+use std::io::{self, Write as _};
 use std::net::{Ipv4Addr, UdpSocket};
 use std::time::Duration;
 

@@ -8,9 +8,7 @@ use serde_json::{Map, Value};
 
 use super::ApplyOptions;
 use super::field_set::FieldSet;
-use super::last_applied::{
-    KUBECTL, {self},
-};
+use super::last_applied::{self, KUBECTL};
 use super::managed_fields::{Entry, Identity, Managed, Operation, reset_fields, without_unowned};
 use super::path::PathElement;
 use super::typed::{Parts, Spec, elements, field_set};

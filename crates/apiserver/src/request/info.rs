@@ -5,9 +5,7 @@ use coracle_api::{Body, ObjectKey, Registry, Request};
 use serde_json::Value;
 
 use super::Verb;
-use super::path::{
-    Target, {self},
-};
+use super::path::{self, Target};
 use crate::request::decode;
 
 /// A request for a served resource.

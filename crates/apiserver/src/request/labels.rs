@@ -4,9 +4,7 @@
 use coracle_api::{Method, Registry, Request};
 
 use super::Verb;
-use super::path::{
-    Target, {self},
-};
+use super::path::{self, Target};
 
 /// The labels of `apiserver_request_total`, without the code. All but the verb are empty for a path
 /// that names no served resource.

@@ -14,9 +14,7 @@ use crate::proposal::Finish;
 use crate::request::decode;
 use crate::request::options::{DeleteOptions, WriteOptions};
 use crate::step::Step;
-use crate::verb::delete::{
-    Plan, {self},
-};
+use crate::verb::delete::{self, Plan};
 use crate::verb::get::existing;
 
 /// Deletes the pod that the path names, with the options that the body gives.

@@ -13,9 +13,7 @@ use crate::managed_fields::{Change, Converter};
 use crate::request::decode::{not_yaml, unreadable, with_kind};
 use crate::request::options::WriteOptions;
 use crate::step::Step;
-use crate::verb::create::{
-    metadata_of, value_of, {self},
-};
+use crate::verb::create::{self, metadata_of, value_of};
 use crate::verb::patch::check_names;
 use crate::verb::update;
 

@@ -9,9 +9,7 @@ use crate::proposal::Proposal;
 use crate::request::decode;
 use crate::request::options::ListOptions;
 use crate::step::Step;
-use crate::verb::delete::{
-    Plan, {self},
-};
+use crate::verb::delete::{self, Plan};
 use crate::verb::list;
 
 /// Lists the objects to delete; the answer is the list as it was before.

@@ -15,9 +15,7 @@ use crate::proposal::{Finish, Proposal, put, removal};
 use crate::request::decode;
 use crate::request::options::WriteOptions;
 use crate::step::Step;
-use crate::verb::create::{
-    check_name, check_namespace, metadata_of, value_of, {self},
-};
+use crate::verb::create::{self, check_name, check_namespace, metadata_of, value_of};
 use crate::{admission, error, managed_fields};
 
 /// The fields that a client cannot change. The server copies them from the stored object.

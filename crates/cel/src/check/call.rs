@@ -4,15 +4,11 @@ use std::sync::Arc;
 
 use bumpalo::Bump;
 
-use super::estimate::{
-    Estimate, {self},
-};
+use super::estimate::{self, Estimate};
 use super::infer::instantiate;
 use super::{Checked, Checker, nodes};
 use crate::cost::Cost;
-use crate::library::{
-    Function, printf, {self},
-};
+use crate::library::{self, Function, printf};
 use crate::meter::{Fault, Meter};
 use crate::node::{Access, Literal, Node};
 use crate::parse::{Expr, Form};

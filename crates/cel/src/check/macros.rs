@@ -1,9 +1,7 @@
 //! Checks the macros that bind variables: the comprehensions with one or two variables, `sortBy`,
 //! `optMap` and `optFlatMap`.
 
-use super::estimate::{
-    Origin, {self},
-};
+use super::estimate::{self, Origin};
 use super::{Checked, Checker};
 use crate::Type;
 use crate::node::{Comprehension, Literal, Macro, Node};

@@ -6,9 +6,7 @@ use semver::Version;
 
 use super::quantity::Amount;
 use crate::meter::{Fault, Meter, NO_OVERLOAD, Outcome, fault};
-use crate::value::Val::{
-    Bool, Double, Int, Quantity, Semver, Str, {self},
-};
+use crate::value::Val::{self, Bool, Double, Int, Quantity, Semver, Str};
 
 functions! { m;
     "quantity", "(string) Quantity", Parse {

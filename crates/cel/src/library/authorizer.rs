@@ -6,9 +6,7 @@ use serde_json::Value;
 
 use self::Stage::{Group, Path, Resource, Start};
 use crate::meter::{Fault, Meter, NO_OVERLOAD, Outcome};
-use crate::value::Val::{
-    Bool, Check as At, Decision, Str, {self},
-};
+use crate::value::Val::{self, Bool, Check as At, Decision, Str};
 use crate::{Check, types};
 
 /// How far the chain has come. Each stage is a type of its own.

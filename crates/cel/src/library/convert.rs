@@ -6,9 +6,7 @@ use super::operators::{OVERFLOW, UNSIGNED_OVERFLOW};
 use super::time;
 use crate::meter::{Fault, Meter, NO_OVERLOAD, Outcome, fault};
 use crate::types::{DURATION, TIMESTAMP};
-use crate::value::Val::{
-    Bool, Bytes, Cidr, Double, Duration, Int, Ip, Str, Timestamp, Uint, {self},
-};
+use crate::value::Val::{self, Bool, Bytes, Cidr, Double, Duration, Int, Ip, Str, Timestamp, Uint};
 
 functions! { m;
     "dyn", "(A) dyn", Identity { [value] => value }

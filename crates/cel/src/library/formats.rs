@@ -1,8 +1,6 @@
 //! The named formats: `format.dns1123Label().validate(name)`.
 
-use coracle_api::name::{
-    NameRule, Prefix, {self},
-};
+use coracle_api::name::{self, NameRule, Prefix};
 
 use super::{time, url};
 use crate::value::Val::{Format, Optional, Str};

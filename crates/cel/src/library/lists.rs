@@ -6,9 +6,7 @@ use super::operators::add;
 use crate::compare::{order, position};
 use crate::meter::{Fault, Meter, NO_OVERLOAD, Outcome, fault};
 use crate::types::Kind;
-use crate::value::Val::{
-    Bool, Double, Duration, Int, List, Optional, Uint, {self},
-};
+use crate::value::Val::{self, Bool, Double, Duration, Int, List, Optional, Uint};
 use crate::value::{List as Items, deeper, sort_by_first};
 
 const OF_SETS: &str = "(list(A), list(A)) bool";

@@ -3,9 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use crate::meter::{Meter, NO_OVERLOAD, Outcome, fault};
-use crate::value::Val::{
-    Bool, Cidr, Int, Ip, Str, {self},
-};
+use crate::value::Val::{self, Bool, Cidr, Int, Ip, Str};
 
 functions! { m;
     "ip", "(string) IP; CIDR.() IP", Parse { [Cidr(address, _)] => Ip(address), [text @ Str(_)] => Ip(to_address(m, text)?) }

@@ -4,7 +4,7 @@ use super::{convert, time};
 use crate::compare::{concatenate, equal, order, position};
 use crate::meter::{Fault, Meter, NO_OVERLOAD, Outcome, fault};
 use crate::value::Val::{
-    Bool, Bytes, Double, Duration, Int, List, Map, Null, Optional, Str, Timestamp, Uint, {self},
+    self, Bool, Bytes, Double, Duration, Int, List, Map, Null, Optional, Str, Timestamp, Uint,
 };
 
 pub(super) const OVERFLOW: Fault<'static> = Fault::Failed("integer overflow");

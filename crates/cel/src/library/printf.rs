@@ -5,7 +5,7 @@ use super::convert;
 use super::strings::quote;
 use crate::meter::{Meter, Outcome, fault};
 use crate::value::Val::{
-    Bool, Bytes, Double, Duration, Int, Map, Null, Str, Timestamp, Uint, {self},
+    self, Bool, Bytes, Double, Duration, Int, Map, Null, Str, Timestamp, Uint,
 };
 use crate::value::{List, deeper};
 

@@ -6,9 +6,7 @@ use super::printf;
 use crate::Pattern;
 use crate::compare::position;
 use crate::meter::{BYTES_PER_STEP, Meter, NO_OVERLOAD, Outcome, fault};
-use crate::value::Val::{
-    Bool, Int, List, Str, {self},
-};
+use crate::value::Val::{self, Bool, Int, List, Str};
 
 const SEARCH: &str = "string.(string) int; string.(string, int) int; list(A).(A) int";
 

@@ -6,9 +6,7 @@ use jiff::civil::{Date, DateTime};
 use jiff::tz::TimeZone;
 
 use crate::meter::{Fault, Meter, NO_OVERLOAD, Outcome, fault};
-use crate::value::Val::{
-    Duration, Int, Str, Timestamp, {self},
-};
+use crate::value::Val::{self, Duration, Int, Str, Timestamp};
 
 pub(super) const EPOCH: DateTime = DateTime::constant(1970, 1, 1, 0, 0, 0, 0);
 pub(super) const EARLIEST: DateTime = DateTime::constant(1, 1, 1, 0, 0, 0, 0);

@@ -10,9 +10,7 @@ use coracle_api::codec::percent;
 use crate::Type;
 use crate::meter::{Meter, Outcome, fault};
 use crate::value::Map;
-use crate::value::Val::{
-    Bool, Str, {self},
-};
+use crate::value::Val::{self, Bool, Str};
 
 /// The parts of a URL as they were written.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]

@@ -14,9 +14,7 @@ use coracle_routes::table::{ListImages, ListMembers, ListTokens};
 use crate::args::{
     Args, Command, Image, ImageCommand, Members, MembersCommand, Shell, Token, TokenCommand, Which,
 };
-use crate::connection::{
-    encode, {self},
-};
+use crate::connection::{self, encode};
 use crate::help;
 use crate::terminal::say;
 

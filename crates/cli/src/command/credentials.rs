@@ -8,9 +8,7 @@ use http::Method;
 use serde_json::json;
 
 use crate::args::Credentials;
-use crate::connection::{
-    Connection, encode, {self},
-};
+use crate::connection::{self, Connection, encode};
 use crate::kubeconfig;
 use crate::manifest::fingerprint;
 use crate::terminal::{note, say};

@@ -8,9 +8,7 @@ use coracle_routes::table::CreateLink;
 use coracle_routes::types::{LinkRequest, Links};
 
 use crate::args::Which;
-use crate::connection::{
-    Connection, {self},
-};
+use crate::connection::{self, Connection};
 use crate::kubeconfig;
 use crate::terminal::{note, say};
 

@@ -11,12 +11,8 @@ use coracle_routes::table::Shutdown;
 
 use super::claims;
 use crate::args::Down;
-use crate::connection::{
-    Connection, {self},
-};
-use crate::kubeconfig::{
-    Entry, {self},
-};
+use crate::connection::{self, Connection};
+use crate::kubeconfig::{self, Entry};
 use crate::terminal::{ask, say};
 use crate::{full_disk, server_file};
 use resolve::Target;

@@ -7,9 +7,7 @@ use coracle_routes::table::{ImportImage, InspectImage, ListImages, RemoveImage};
 use coracle_routes::types::{ImageDetails, ImageRecord, NameParameters};
 
 use crate::args::{ImageCommand, Which};
-use crate::connection::{
-    Connection, {self},
-};
+use crate::connection::{self, Connection};
 use crate::terminal::{note, say};
 
 pub(crate) async fn run(command: ImageCommand) -> Result<()> {

@@ -9,15 +9,9 @@ use coracle_routes::types::Member;
 
 use super::members;
 use crate::args::{KeysCommand, Which};
-use crate::connection::{
-    Connection, {self},
-};
-use crate::kubeconfig::{
-    Context, Entry, {self},
-};
-use crate::terminal::{
-    note, say, {self},
-};
+use crate::connection::{self, Connection};
+use crate::kubeconfig::{self, Context, Entry};
+use crate::terminal::{self, note, say};
 
 /// The number and interval of the checks whether the members and this machine's contexts have the
 /// new keys.

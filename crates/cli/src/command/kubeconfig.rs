@@ -5,9 +5,7 @@ use anyhow::{Result, bail};
 use coracle_routes::types::Member;
 
 use crate::args::Kubeconfig;
-use crate::connection::{
-    Connection, {self},
-};
+use crate::connection::{self, Connection};
 use crate::kubeconfig;
 use crate::terminal::say;
 

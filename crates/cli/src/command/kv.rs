@@ -10,9 +10,7 @@ use coracle_routes::types::{BucketParameters, KeyParameters, NamespaceParameters
 use serde_json::json;
 
 use crate::args::{Output, Which};
-use crate::connection::{
-    Connection, {self},
-};
+use crate::connection::{self, Connection};
 use crate::terminal::{data, note, say, table, write};
 
 /// How much of a file is read. The server refuses far less, and names its bound.

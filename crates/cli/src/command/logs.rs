@@ -7,9 +7,7 @@ use coracle::api::typed::{ContainerStatus, Pod};
 use coracle::api::{LabelSelector, Registry};
 
 use crate::args::Logs;
-use crate::connection::{
-    Connection, encode, {self},
-};
+use crate::connection::{self, Connection, encode};
 use crate::terminal::write;
 
 pub(crate) async fn run(logs: Logs) -> Result<()> {

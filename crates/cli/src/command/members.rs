@@ -12,13 +12,9 @@ use coracle_routes::{NoBody, Operation};
 
 use super::claims;
 use crate::args::{Members, MembersCommand, OneMember, Which};
-use crate::connection::{
-    Connection, {self},
-};
+use crate::connection::{self, Connection};
 use crate::kubeconfig;
-use crate::terminal::{
-    note, say, table, {self},
-};
+use crate::terminal::{self, note, say, table};
 
 /// All Secrets but the join tokens, which `keys replace` ends; and how many of them a removal
 /// lists.

@@ -15,9 +15,7 @@ use tokio::time::Instant;
 use super::{image, status, up, why};
 use crate::args::{Run, Which};
 use crate::background;
-use crate::connection::{
-    Connection, {self},
-};
+use crate::connection::{self, Connection};
 use crate::kubeconfig::Entry;
 use crate::manifest::fingerprint;
 use crate::terminal::{data, note, say};

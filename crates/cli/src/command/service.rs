@@ -21,9 +21,7 @@ use anyhow::{Context as _, Result, bail};
 use coracle_disk::NewFile;
 
 use crate::args::Service;
-use crate::connection::{
-    Connection, {self},
-};
+use crate::connection::{self, Connection};
 use crate::terminal::say;
 #[cfg(target_os = "macos")]
 use launchd::Manager;

@@ -5,9 +5,7 @@ use coracle_routes::table::{CreateToken, ListTokens, RevokeToken};
 use coracle_routes::types::{TokenParameters, TokenRequest};
 
 use crate::args::{TokenCommand, Which};
-use crate::connection::{
-    Connection, {self},
-};
+use crate::connection::{self, Connection};
 use crate::terminal::{note, say, table};
 
 pub(crate) async fn run(command: TokenCommand) -> Result<()> {

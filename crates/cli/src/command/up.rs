@@ -6,27 +6,17 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
-use coracle::program::{
-    ProgramOptions as _, Verb, {self},
-};
+use coracle::program::{self, ProgramOptions as _, Verb};
 use coracle::{Applied, ApplyOptions, AuditOptions, Cluster, Manifest};
 use coracle_routes::table::{CreateToken, ListPorts, MeetMember};
 use coracle_routes::types::{AddressParameters, TokenRequest};
 use serde_json::Value;
 
 use crate::args::{Audit, Docker, HostNetwork, Network, Up};
-use crate::connection::{
-    Connection, {self},
-};
-use crate::kubeconfig::{
-    Entry, Owner, Written, {self},
-};
-use crate::manifest::{
-    Manifests, {self},
-};
-use crate::server_file::{
-    SLOW_STOP, ServerLock, {self},
-};
+use crate::connection::{self, Connection};
+use crate::kubeconfig::{self, Entry, Owner, Written};
+use crate::manifest::{self, Manifests};
+use crate::server_file::{self, SLOW_STOP, ServerLock};
 use crate::terminal::{interrupted, note, say};
 use crate::{background, descriptions, full_disk, progress};
 

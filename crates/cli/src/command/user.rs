@@ -11,9 +11,7 @@ use http::Method;
 use serde_json::{Value, json};
 
 use crate::args::{UserAdd, UserCommand};
-use crate::connection::{
-    Connection, encode, {self},
-};
+use crate::connection::{self, Connection, encode};
 use crate::kubeconfig;
 use crate::terminal::{note, say};
 

@@ -18,9 +18,7 @@ use tokio::time::Instant;
 
 use super::snapshot::opened_by;
 use crate::args::{BackupKey, Claim, Volume};
-use crate::connection::{
-    Connection, encode, {self},
-};
+use crate::connection::{self, Connection, encode};
 use crate::terminal::{note, say};
 
 const MERGE: &str = "application/merge-patch+json";

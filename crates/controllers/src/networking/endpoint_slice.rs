@@ -17,9 +17,7 @@ use serde_json::{Value, json};
 
 use self::unchanged::UnchangedSlices;
 use crate::manager::ACTIONS_MAX;
-use crate::networking::service::{
-    hostname, services_of_pod, target_reference, {self},
-};
+use crate::networking::service::{self, hostname, services_of_pod, target_reference};
 use crate::object::{delete, patch, read, value_of, warning};
 use crate::pod::PodEntry;
 use crate::{Action, Context, Controller, Failure, Outcome, Watch};

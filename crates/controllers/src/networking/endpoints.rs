@@ -11,9 +11,7 @@ use coracle_api::{Object, ObjectKey};
 use coracle_store::View;
 use serde_json::{Value, json};
 
-use crate::networking::service::{
-    hostname, services_of_pod, target_reference, {self},
-};
+use crate::networking::service::{self, hostname, services_of_pod, target_reference};
 use crate::object::{delete, patch, read, warning};
 use crate::pod::PodEntry;
 use crate::{Action, Context, Controller, Failure, Outcome, Verb, Watch};

@@ -15,9 +15,7 @@ use std::sync::Arc;
 use coracle_api::resources::{
     NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS, STORAGE_CLASSES,
 };
-use coracle_api::storage::{
-    attribute, {self},
-};
+use coracle_api::storage::{self, attribute};
 use coracle_api::typed::{PersistentVolume, PersistentVolumeClaim};
 use coracle_api::{Object, ObjectKey};
 use coracle_store::View;

@@ -10,9 +10,7 @@
 //! the disk can take.
 
 use std::collections::VecDeque;
-use std::io::{
-    Read as _, Seek as _, SeekFrom, Write as _, {self},
-};
+use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 

@@ -10,9 +10,7 @@
 //! no crash leaves a file that ends inside a record or right after one. Such a file was truncated,
 //! and may have lost any number of records.
 
-use std::io::{
-    BufReader, Read as _, {self},
-};
+use std::io::{self, BufReader, Read as _};
 
 use super::file::ReadError;
 use crate::files::File;

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use coracle_api::resources::{PERSISTENT_VOLUMES, PODS};
 use coracle_api::storage::{
-    AWAITS_RESTORE, FOLDER, MOVE, MOVE_FAILED, MOVED_FROM, Move, attribute, {self},
+    self, AWAITS_RESTORE, FOLDER, MOVE, MOVE_FAILED, MOVED_FROM, Move, attribute,
 };
 use coracle_api::typed::PersistentVolume;
 use coracle_api::{Method, Object, ObjectKey, Request, Uid, UserInfo};

@@ -6,15 +6,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use coracle_api::Fields::{
-    All, Only, {self},
-};
+use coracle_api::Fields::{self, All, Only};
 use coracle_api::annotations::outgoing::{
     AUTHORITIES, CLIENT_CERTIFICATE, KEY_VALUE_SERVER, authorities,
 };
-use coracle_api::annotations::scale_to_zero::{
-    Scaled, {self},
-};
+use coracle_api::annotations::scale_to_zero::{self, Scaled};
 use coracle_api::cluster::images::{ClusterImage, IMAGES};
 use coracle_api::cluster::settings::SETTINGS;
 use coracle_api::json::items;
@@ -23,9 +19,7 @@ use coracle_api::resources::{
     NETWORK_POLICIES, NODES, PERSISTENT_VOLUMES, PODS, RUNTIME_CLASSES, SECRETS, SERVICE_ACCOUNTS,
     SERVICES,
 };
-use coracle_api::storage::{
-    MOVED_FROM, attribute, {self},
-};
+use coracle_api::storage::{self, MOVED_FROM, attribute};
 use coracle_api::typed::PersistentVolume;
 use coracle_api::{GroupResource, Object, ObjectKey, Revision, Uid, canonical_json};
 use coracle_apiserver::ServerOptions;

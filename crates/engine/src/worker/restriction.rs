@@ -8,14 +8,12 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use coracle_api::annotations::interfaces::{IMAGE_IMPORTS, LABEL_PREFIX};
-use coracle_api::annotations::scale_to_zero::{
-    Scaled, {self},
-};
+use coracle_api::annotations::scale_to_zero::{self, Scaled};
 use coracle_api::cluster::images::{CONTAINER_IMAGES, ClusterImage, ImageCopy};
 use coracle_api::json::items;
 use coracle_api::resources::{DEPLOYMENTS, ENDPOINT_SLICES, EVENTS, PERSISTENT_VOLUMES, PODS};
 use coracle_api::storage::{
-    AWAITS_RESTORE, FOLDER, MOVE, MOVE_FAILED, MOVED_FROM, Move, attribute, {self},
+    self, AWAITS_RESTORE, FOLDER, MOVE, MOVE_FAILED, MOVED_FROM, Move, attribute,
 };
 use coracle_api::typed::PersistentVolume;
 use coracle_api::well_known::{ARCH_LABEL, HOST_OS_LABEL, HOSTNAME_LABEL, OS_LABEL, WORKER_ROLE};

@@ -4,9 +4,7 @@ use coracle_api::cluster::images::{ClusterImage, IMAGES};
 use coracle_api::resources::{
     CONFIG_MAPS, DEPLOYMENTS, ENDPOINT_SLICES, EVENTS, PERSISTENT_VOLUMES, PODS, SECRETS,
 };
-use coracle_api::storage::{
-    FOLDER, MOVE, MOVED_FROM, {self},
-};
+use coracle_api::storage::{self, FOLDER, MOVE, MOVED_FROM};
 use coracle_api::well_known::WORKER_ROLE;
 use coracle_api::{GroupResource, UserInfo, canonical_json};
 use coracle_apiserver::ServerOptions;

@@ -7,9 +7,7 @@ use std::path::Path;
 
 use tempfile::NamedTempFile;
 
-use super::artifact::{
-    Described, Plan, {self},
-};
+use super::artifact::{self, Described, Plan};
 use super::manifest::{DOCUMENT_BYTES_MAX, OciDescriptor, OciImageIndex, OciManifest};
 use super::unpack::Tree;
 use crate::digest::digest;

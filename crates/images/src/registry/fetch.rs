@@ -14,9 +14,7 @@ use http::header::ACCEPT;
 use http::{HeaderValue, Method};
 use tokio::sync::Semaphore;
 
-use super::artifact::{
-    Plan, Refusal, {self},
-};
+use super::artifact::{self, Plan, Refusal};
 use super::error::Failure;
 use super::manifest::{
     DOCUMENT_BYTES_MAX, OciDescriptor, OciImageIndex, OciImageManifest, OciManifest,

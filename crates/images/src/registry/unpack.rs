@@ -4,12 +4,8 @@
 //! Source: <https://github.com/opencontainers/image-spec/blob/main/layer.md#applying-changesets>.
 
 use std::cell::Cell;
-use std::fs::{
-    File, {self},
-};
-use std::io::{
-    Read, Seek as _, {self},
-};
+use std::fs::{self, File};
+use std::io::{self, Read, Seek as _};
 use std::path::{Component, Path, PathBuf};
 
 use flate2::read::MultiGzDecoder;

@@ -1,9 +1,7 @@
 //! Decompresses zstd. It reads several frames, as chunking tools write them, and ignores skippable
 //! frames.
 
-use std::io::{
-    BufRead, BufReader, Read, {self},
-};
+use std::io::{self, BufRead, BufReader, Read};
 
 use ruzstd::decoding::errors::{FrameDecoderError, ReadFrameHeaderError};
 use ruzstd::decoding::{BlockDecodingStrategy, FrameDecoder};

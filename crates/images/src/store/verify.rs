@@ -3,9 +3,7 @@
 //! A damaged image keeps its name, so no registry's image of that name can take its place. The next
 //! import or pull replaces its contents.
 
-use std::fs::{
-    File, {self},
-};
+use std::fs::{self, File};
 use std::path::Path;
 use std::sync::PoisonError;
 

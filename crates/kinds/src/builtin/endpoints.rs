@@ -9,9 +9,7 @@ use serde_json::Value;
 use crate::rules::{Column, Row, Rules, default_zero};
 use crate::strategy::Strategy;
 use crate::validation::field::{Causes, FieldPath};
-use crate::validation::ip::{
-    check_ip, {self},
-};
+use crate::validation::ip::{self, check_ip};
 use crate::validation::name::{dns_label, dns_subdomain, port_number, qualified_name};
 use crate::{descriptions, table};
 

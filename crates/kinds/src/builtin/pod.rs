@@ -19,9 +19,7 @@ use crate::authorize::node::check_pod_status;
 use crate::rules::{Generation, Row, Rules, selectable};
 use crate::strategy::{Strategy, StrategyContext};
 use crate::validation::field::{Causes, FieldPath};
-use crate::validation::pod_spec::{
-    Owner, {self},
-};
+use crate::validation::pod_spec::{self, Owner};
 use crate::validation::system::each_container;
 use crate::{pod_defaults, qos};
 

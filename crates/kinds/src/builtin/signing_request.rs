@@ -5,9 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use coracle_api::Status;
-use coracle_api::codec::pem::{
-    Block, {self},
-};
+use coracle_api::codec::pem::{self, Block};
 use coracle_api::json::{items, items_mut, restore, set, text};
 use coracle_api::resources::CERTIFICATE_SIGNING_REQUESTS;
 use coracle_api::well_known::API_SERVER_CLIENT_SIGNER;

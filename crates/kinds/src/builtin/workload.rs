@@ -7,9 +7,7 @@ use serde_json::Value;
 
 use crate::validation::field::{Causes, FieldPath};
 use crate::validation::go_value::shown;
-use crate::validation::label::{
-    LABEL_SELECTOR, is_empty_selector, {self},
-};
+use crate::validation::label::{self, LABEL_SELECTOR, is_empty_selector};
 use crate::validation::pod_spec::check_template;
 
 /// Checks `spec.selector`, which may not be empty. Returns whether it is well formed.

@@ -13,9 +13,7 @@ use serde_json::{Number, Value, json};
 
 use super::node::{INT_OR_STRING, Keyword, LazyPath, Node};
 use crate::validation::field::{field_cause, invalid_cause, not_supported_cause, required_cause};
-use crate::validation::meta::{
-    Finalizers, Scope, {self},
-};
+use crate::validation::meta::{self, Finalizers, Scope};
 use crate::validation::name::{NameRule, dns_1035_label};
 
 /// The validator stops after this many errors.

@@ -5,9 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use coracle_credentials::tls;
-use coracle_network::ingress::{
-    IngressOptions, IngressTls, {self},
-};
+use coracle_network::ingress::{self, IngressOptions, IngressTls};
 use coracle_network::{Opens, dns, services};
 use coracle_replica::{Error, ErrorKind};
 

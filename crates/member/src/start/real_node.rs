@@ -29,9 +29,7 @@ use tokio::sync::mpsc;
 
 use super::machine::{describe_machine, machine_capacity};
 use super::registration::register;
-use super::resources::{
-    Meter, {self},
-};
+use super::resources::{self, Meter};
 use crate::config::ClusterClock;
 use crate::member::{Member, Process};
 use crate::services;

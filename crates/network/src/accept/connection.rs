@@ -3,9 +3,7 @@
 //! Received bytes do not count, because a client can keep a half-sent request alive with one byte
 //! at a time.
 
-use std::io::{
-    IoSlice, {self},
-};
+use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

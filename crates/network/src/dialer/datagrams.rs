@@ -11,9 +11,7 @@ use tokio::net::UdpSocket;
 use tokio::time::Instant;
 use tokio_util::compat::TokioAsyncReadCompatExt as _;
 
-use super::endpoints::{
-    Endpoint, {self},
-};
+use super::endpoints::{self, Endpoint};
 use super::{
     Meant, Protocol, ServicePort, candidates, count, dial_address, dial_pod, permit_endpoint,
 };

@@ -6,9 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_api::resources::{ENDPOINT_SLICES, NODES, PODS, SERVICES};
-use coracle_api::typed::{
-    SERVICE_NAME_LABEL, {self},
-};
+use coracle_api::typed::{self, SERVICE_NAME_LABEL};
 use coracle_api::well_known::ZONE_LABEL;
 use coracle_api::{Object, ObjectKey, Revision, Uid};
 use coracle_store::View;

@@ -7,9 +7,7 @@ use coracle_runtime::{ByteStream, Destination, OpenError, OpenErrorKind};
 use coracle_store::View;
 use futures_util::future::BoxFuture;
 
-use super::names::{
-    Name, {self},
-};
+use super::names::{self, Name};
 use super::{End, Meant, PodPort, Protocol, ServicePort, Via, endpoints};
 use crate::DataPlane;
 use crate::dns::names::CLUSTER_DOMAIN;

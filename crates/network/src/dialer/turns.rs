@@ -10,9 +10,7 @@ use coracle_api::{ObjectKey, Revision};
 use coracle_store::View;
 use tokio::time::Instant;
 
-use super::endpoints::{
-    Candidates, Endpoint, Unroutable, {self},
-};
+use super::endpoints::{self, Candidates, Endpoint, Unroutable};
 use super::{Protocol, ServicePort, Via};
 
 /// How many services' turns are remembered; beyond, all begin anew.

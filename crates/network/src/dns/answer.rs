@@ -8,9 +8,7 @@ use coracle_runtime::ByteStream;
 use hickory_proto::op::ResponseCode;
 use tokio_util::compat::TokioAsyncReadCompatExt as _;
 
-use super::message::{
-    Question, Read, Reply, Transport, {self},
-};
+use super::message::{self, Question, Read, Reply, Transport};
 use super::server::serve_stream;
 use super::zone;
 use crate::DataPlane;

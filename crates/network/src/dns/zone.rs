@@ -11,12 +11,8 @@ use coracle_store::View;
 use hickory_proto::rr::rdata::{A, AAAA, CNAME, NS, PTR, SOA, SRV, TXT};
 use hickory_proto::rr::{Name, RData, Record, RecordType};
 
-use super::names::{
-    CLUSTER_DOMAIN, Subject, {self},
-};
-use crate::dialer::{
-    Protocol, Published, {self},
-};
+use super::names::{self, CLUSTER_DOMAIN, Subject};
+use crate::dialer::{self, Protocol, Published};
 
 /// For how long an answer holds, in seconds: CoreDNS' default for Kubernetes. Negative answers hold
 /// as long.

@@ -1,9 +1,7 @@
 //! The messages of netfilter's netlink subsystems. The numbers are those of Linux' `netlink.h` and
 //! `nfnetlink.h`.
 
-use std::io::{
-    Read as _, Write as _, {self},
-};
+use std::io::{self, Read as _, Write as _};
 use std::time::Duration;
 
 use socket2::{Domain, Protocol, Socket, Type};

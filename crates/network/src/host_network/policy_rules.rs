@@ -13,9 +13,7 @@ use coracle_api::resources::{NAMESPACES, NETWORK_POLICIES, PODS};
 use coracle_api::{ObjectKey, Revision};
 use coracle_store::View;
 
-use crate::dialer::{
-    Opening, Protocol, {self},
-};
+use crate::dialer::{self, Opening, Protocol};
 use crate::reporter::Reporter;
 use crate::{DataPlane, Range};
 

@@ -7,9 +7,7 @@ use std::net::SocketAddr;
 use serde::{Deserialize, Serialize};
 use tokio::net::UdpSocket;
 
-use super::netlink::{
-    AF_INET, MESSAGE_MAX, NLM_F_ACK, attribute, find, request, {self},
-};
+use super::netlink::{self, AF_INET, MESSAGE_MAX, NLM_F_ACK, attribute, find, request};
 
 /// The number of the queue.
 pub(super) const NUMBER: u16 = 25_455;

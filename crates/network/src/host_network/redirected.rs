@@ -21,14 +21,10 @@ use tokio::time::timeout;
 use tokio_util::compat::FuturesAsyncReadCompatExt as _;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::privileged::{
-    Order, Privileged, {self},
-};
+use super::privileged::{self, Order, Privileged};
 use super::queue::{Syn, Verdict};
 use crate::carry::both_ways;
-use crate::dialer::{
-    DATAGRAM_MAX, Meant, Protocol, {self},
-};
+use crate::dialer::{self, DATAGRAM_MAX, Meant, Protocol};
 use crate::scale_to_zero::is_scaled;
 use crate::services::{Ends, Flow, Flows};
 use crate::{DataPlane, accept, dns};

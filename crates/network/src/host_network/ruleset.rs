@@ -7,9 +7,7 @@
 use std::fmt::Write as _;
 use std::net::Ipv4Addr;
 
-use super::policy_rules::{
-    PodRules, {self},
-};
+use super::policy_rules::{self, PodRules};
 use super::queue::{QUEUED, REFUSED};
 use crate::Range;
 

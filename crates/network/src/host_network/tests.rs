@@ -2,9 +2,7 @@
 
 use super::*;
 use crate::dialer::tests::World;
-use crate::testing::{
-    view_of, {self},
-};
+use crate::testing::{self, view_of};
 
 fn node(name: &str, range: &str, boot: &str, address: &str) -> Value {
     json!({"kind": "Node", "metadata": {"name": name}, "spec": {"podCIDR": range}, "status": {

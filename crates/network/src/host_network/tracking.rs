@@ -6,9 +6,7 @@ use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 
 use socket2::Socket;
 
-use super::netlink::{
-    NLM_F_ACK, ask, attribute, find, nested, request, {self},
-};
+use super::netlink::{self, NLM_F_ACK, ask, attribute, find, nested, request};
 
 // The numbers are those of Linux' `nfnetlink_conntrack.h`.
 const CONNTRACK_NEW: u16 = 0x100;

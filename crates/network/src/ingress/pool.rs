@@ -16,9 +16,7 @@ use tokio::time::Instant;
 use tokio_util::compat::FuturesAsyncReadCompatExt as _;
 
 use crate::DataPlane;
-use crate::dialer::{
-    Connection, Place, ServicePort, {self},
-};
+use crate::dialer::{self, Connection, Place, ServicePort};
 
 /// How long a connection waits for its next request.
 const IDLE_MAX: Duration = Duration::from_secs(30);

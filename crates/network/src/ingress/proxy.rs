@@ -28,9 +28,7 @@ use super::routes::{Routes, Target, app_protocol};
 use super::upload::{Rest, Upload};
 use crate::DataPlane;
 use crate::carry::both_upgraded;
-use crate::dialer::{
-    Place, Protocol, ServicePort, Taken, Via, {self},
-};
+use crate::dialer::{self, Place, Protocol, ServicePort, Taken, Via};
 use crate::traffic::Open;
 use crate::unread::is_grpc;
 

@@ -17,9 +17,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{Behind, door};
 use crate::DataPlane;
-use crate::dialer::{
-    DATAGRAM_MAX, Endpoint, Meant, Protocol, read_datagram, write_datagram, {self},
-};
+use crate::dialer::{self, DATAGRAM_MAX, Endpoint, Meant, Protocol, read_datagram, write_datagram};
 
 /// How many flows one port has at a time; datagrams of clients beyond are lost, as on a full
 /// network.

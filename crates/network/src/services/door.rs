@@ -9,12 +9,8 @@ use tokio_util::sync::CancellationToken;
 use super::Behind;
 use super::socket::Socket;
 use crate::DataPlane;
-use crate::accept::{
-    Connection, {self},
-};
-use crate::dialer::{
-    Protocol, ServicePort, Via, {self},
-};
+use crate::accept::{self, Connection};
+use crate::dialer::{self, Protocol, ServicePort, Via};
 
 /// How many connections one port has at a time. Each holds a socket and the
 /// buffers of both its ways.

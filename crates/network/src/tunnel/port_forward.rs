@@ -21,16 +21,10 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio_util::compat::FuturesAsyncReadCompatExt as _;
 
 use super::StreamPermit;
-use super::spdy::{
-    Decoder, Encoder, Frame, ResetStatus, {self},
-};
-use super::upgrade::{
-    Coding, Outgoing, PIECE, PIECES_MAX, {self},
-};
+use super::spdy::{self, Decoder, Encoder, Frame, ResetStatus};
+use super::upgrade::{self, Coding, Outgoing, PIECE, PIECES_MAX};
 use crate::DataPlane;
-use crate::dialer::{
-    PodPort, Protocol, {self},
-};
+use crate::dialer::{self, PodPort, Protocol};
 
 const SPDY_IN_WEBSOCKET: &str = "SPDY/3.1+portforward.k8s.io";
 /// The WebSocket subprotocols; a client that names nothing speaks the second.

@@ -30,9 +30,7 @@ use tokio_util::compat::FuturesAsyncReadCompatExt as _;
 use super::StreamPermit;
 use crate::DataPlane;
 use crate::carry::both_upgraded;
-use crate::dialer::{
-    PodPort, Protocol, ServicePort, {self},
-};
+use crate::dialer::{self, PodPort, Protocol, ServicePort};
 
 /// How many parts a path has before the proxied part:
 /// `/api/v1/namespaces/NAMESPACE/RESOURCE/NAME/proxy`.

@@ -28,12 +28,8 @@ use tokio_util::compat::{FuturesAsyncReadCompatExt as _, FuturesAsyncWriteCompat
 use tokio_util::sync::CancellationToken;
 
 use super::StreamPermit;
-use super::spdy::{
-    Decoder, Encoder, Frame, ResetStatus, {self},
-};
-use super::upgrade::{
-    Coding, Incoming, Outgoing, PIECE, PIECES_MAX, {self},
-};
+use super::spdy::{self, Decoder, Encoder, Frame, ResetStatus};
+use super::upgrade::{self, Coding, Incoming, Outgoing, PIECE, PIECES_MAX};
 use crate::DataPlane;
 
 /// The protocols of channels in a WebSocket, the newest first; a client that names none speaks the

@@ -1,9 +1,7 @@
 //! The images and volumes of a backup. Each takes three sections: its [`Part`], its bytes, and the
 //! reason why those are incomplete.
 
-use std::io::{
-    Read, {self},
-};
+use std::io::{self, Read};
 
 use bytes::Bytes;
 use coracle_api::resources::PERSISTENT_VOLUMES;

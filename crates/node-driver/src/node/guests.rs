@@ -14,9 +14,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use coracle_api::Uid;
 use coracle_network::accept;
 use coracle_network::carry::both_ways;
-use coracle_network::services::{
-    Ends, Flows, Socket, {self},
-};
+use coracle_network::services::{self, Ends, Flows, Socket};
 use coracle_runtime::{
     ContainerError, ContainerId, ContainerSpec, OpenPort, Runtime, RuntimeCommand, RuntimeEvent,
     RuntimeHost, RuntimeKind, Sandbox, StorageUse, StreamSpec, VolumeSource,

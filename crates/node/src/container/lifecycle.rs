@@ -1,8 +1,6 @@
 //! A running container: hooks, probes, and how it is stopped.
 
-use coracle_api::typed::{
-    LifecycleHandler, seconds, {self},
-};
+use coracle_api::typed::{self, LifecycleHandler, seconds};
 use coracle_runtime::{ProbeAction, RuntimeCommand};
 
 use super::{

@@ -4,9 +4,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use coracle_api::typed::{
-    ResourceRequirements, {self},
-};
+use coracle_api::typed::{self, ResourceRequirements};
 use coracle_base::Instant;
 use coracle_runtime::{ContainerId, RuntimeCommand};
 use serde_json::Value;

@@ -3,9 +3,7 @@
 //!
 //! Source of the sentences: the kubelet's `verifyRunAsNonRoot`; of the scores: its `qos` policy.
 
-use coracle_api::typed::{
-    Container, SELinuxOptions, {self},
-};
+use coracle_api::typed::{self, Container, SELinuxOptions};
 use coracle_runtime::{Profile, Security};
 
 use crate::spec::pod_spec::PodView;

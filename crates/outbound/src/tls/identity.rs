@@ -1,8 +1,6 @@
 //! A user's certificate and its private key, for an Ingress or a client.
 
-use rustls::pki_types::pem::{
-    PemObject as _, {self},
-};
+use rustls::pki_types::pem::{self, PemObject as _};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
 use x509_parser::oid_registry::{

@@ -2,9 +2,7 @@
 //! messages. The filter changes no state, and a refused message counts as lost.
 
 use raft::GetEntriesContext;
-use raft::eraftpb::{
-    MessageType, {self},
-};
+use raft::eraftpb::{self, MessageType};
 
 use super::{EntryKind, LogEntry, Member, MemberId, Message};
 use crate::membership::Step;

@@ -3,9 +3,7 @@
 use std::collections::VecDeque;
 
 use raft::StateRole;
-use raft::eraftpb::{
-    Entry, Snapshot, {self},
-};
+use raft::eraftpb::{self, Entry, Snapshot};
 
 use super::{Member, MemberId, Output};
 use crate::membership::Step;

@@ -8,9 +8,7 @@ use bollard::models::ContainerStatsResponse;
 use bollard::query_parameters::{InspectContainerOptions, StatsOptions};
 use coracle_api::Uid;
 use coracle_runtime::Usage;
-use futures_util::stream::{
-    StreamExt as _, {self},
-};
+use futures_util::stream::{self, StreamExt as _};
 
 use crate::shared::{Shared, State};
 

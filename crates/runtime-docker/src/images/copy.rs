@@ -16,9 +16,7 @@ use serde_json::json;
 use sha2::{Digest as _, Sha256};
 
 use super::load::{LOAD_WAIT, tag, unpack};
-use super::origin::{
-    Origin, {self},
-};
+use super::origin::{self, Origin};
 use super::{look, tagged};
 use crate::engine::{is_missing, sentence};
 

@@ -1,9 +1,7 @@
 //! Image volumes. Docker Engine mounts images only from version 28 on, so the pod gets a copy of
 //! the image's files.
 
-use std::io::{
-    Seek as _, {self},
-};
+use std::io::{self, Seek as _};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 

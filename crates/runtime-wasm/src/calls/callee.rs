@@ -8,9 +8,7 @@ use wasmtime::component::{Val, wasm_wave};
 use crate::calls::error::{CallError, CallErrorKind};
 use crate::calls::exports::Signature;
 use crate::calls::job::{Job, Output};
-use crate::calls::library::{
-    Attempt, InFunction, Library, {self},
-};
+use crate::calls::library::{self, Attempt, InFunction, Library};
 use crate::calls::value::{Invocation, Value};
 use crate::container::Container;
 use crate::shared::Shared;

@@ -12,9 +12,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::task::Poll;
 use std::time::Duration;
 
-use coracle_api::annotations::calls::{
-    CallSettings, InstanceReuse, {self},
-};
+use coracle_api::annotations::calls::{self, CallSettings, InstanceReuse};
 use coracle_runtime::Exit;
 use tokio::sync::{Notify, Semaphore, oneshot, watch};
 use tokio::time::{Instant, sleep};
@@ -29,15 +27,11 @@ use crate::container::guest::{Guest, charge_fuel, refuel};
 use crate::container::termination::Ending;
 use crate::container::{Container, asked, exit};
 use crate::cpu::account;
-use crate::cpu::slices::{
-    Sliced, {self},
-};
+use crate::cpu::slices::{self, Sliced};
 use crate::memory::MemoryExceeded;
 use crate::memory::permits::{Instances, Permit};
 use crate::shared::Shared;
-use crate::wasi::panics::{
-    Panicked, {self},
-};
+use crate::wasi::panics::{self, Panicked};
 
 /// The most calls that one container runs at a time.
 const CALLS_AT_ONCE_MAX: u64 = 32;

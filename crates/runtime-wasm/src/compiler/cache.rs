@@ -4,9 +4,7 @@
 //! access goes through the handle that was checked, so another user cannot swap the folder. A file
 //! gets its name only when it is complete and synced.
 
-use std::io::{
-    Read as _, Write as _, {self},
-};
+use std::io::{self, Read as _, Write as _};
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime};

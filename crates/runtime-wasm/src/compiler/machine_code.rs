@@ -2,9 +2,7 @@
 //! unchecked, so all of it passes through this module.
 
 use std::fs;
-use std::io::{
-    BufRead as _, BufReader, Read, {self},
-};
+use std::io::{self, BufRead as _, BufReader, Read};
 use std::path::Path;
 
 use rayon_core::{ThreadBuilder, ThreadPoolBuilder};

@@ -44,9 +44,7 @@ mod tests {
 
     use super::*;
     use crate::cpu::account::{Account, PodAccount};
-    use crate::cpu::slices::{
-        Sliced, Ticker, {self},
-    };
+    use crate::cpu::slices::{self, Sliced, Ticker};
     use crate::memory::NodeMemory;
 
     #[tokio::test]

@@ -6,9 +6,7 @@
 mod look;
 
 use std::cell::Cell;
-use std::io::{
-    Read, Write, {self},
-};
+use std::io::{self, Read, Write};
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 

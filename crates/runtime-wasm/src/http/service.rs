@@ -19,9 +19,7 @@ use coracle_sandbox::clients::Clients;
 use http::{Request, Response, StatusCode};
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
-use hyper::server::conn::http1::{
-    Parts, {self},
-};
+use hyper::server::conn::http1::{self, Parts};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::AsyncWriteExt as _;
@@ -39,9 +37,7 @@ use crate::container::{Container, asked, exit};
 use crate::cpu::slices::Sliced;
 use crate::cpu::wakes::Aside;
 use crate::http::exchange::{Asked, Exchanges, Source};
-use crate::http::http2::{
-    Admitted, {self},
-};
+use crate::http::http2::{self, Admitted};
 use crate::http::read_ahead::Line;
 use crate::http::reuse;
 use crate::http::reuse::{AtWork, Busy, Pool, Seen, Worker};

@@ -3,9 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::fs::File;
-use std::io::{
-    Read as _, {self},
-};
+use std::io::{self, Read as _};
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 

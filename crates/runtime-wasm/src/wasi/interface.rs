@@ -14,9 +14,7 @@ use wasmtime_wasi::WasiView as _;
 
 use crate::container::guest::{Guest, State, States};
 use crate::container::platform::ContainerHandle;
-use crate::wasi::offers::{
-    Calls, {self},
-};
+use crate::wasi::offers::{self, Calls};
 use crate::wasi::panics;
 
 /// The receiver of a host function. Implement the `Host` traits of `bindgen!` for `Caller<'_, S>`,

@@ -7,9 +7,7 @@ use coracle_runtime::{
 use coracle_test_targets::needs_wasm_targets;
 use http::Request;
 use http_body_util::{BodyExt as _, Full};
-use hyper::client::conn::http2::{
-    SendRequest, {self},
-};
+use hyper::client::conn::http2::{self, SendRequest};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio_util::compat::FuturesAsyncReadCompatExt as _;
 

@@ -3,7 +3,7 @@
 
 use std::collections::HashMap;
 use std::fs::{
-    File, OpenOptions, {self},
+    File, OpenOptions, self,
 };
 use std::io::{ErrorKind, Read, Seek, SeekFrom, Write};
 use std::time::{Duration, Instant, SystemTime};

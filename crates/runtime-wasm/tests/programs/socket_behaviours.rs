@@ -2,7 +2,7 @@
 //! port number or on timing.
 
 use std::io::{
-    ErrorKind, Read as _, Write as _, {self},
+    ErrorKind, Read as _, Write as _, self,
 };
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream, UdpSocket};
 

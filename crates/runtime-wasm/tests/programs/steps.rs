@@ -4,7 +4,7 @@
 use std::ffi::{CString, c_char, c_int};
 use std::fs;
 use std::io::{
-    Write as _, {self},
+    Write as _, self,
 };
 use std::os::fd::AsRawFd as _;
 

@@ -14,9 +14,7 @@ use coracle_engine::{Published, QuorumLoss, Readiness, unavailable};
 use coracle_raft::Membership;
 use coracle_replica::replica::Replica;
 use coracle_store::View;
-use futures_util::stream::{
-    BoxStream, {self},
-};
+use futures_util::stream::{self, BoxStream};
 use futures_util::{Stream, StreamExt as _};
 use serde::{Deserialize, Serialize};
 use serde_json::json;

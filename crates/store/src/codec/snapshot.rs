@@ -13,9 +13,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use coracle_api::{Attributes, GroupResource, Object, ObjectKey, Revision};
 use coracle_base::Timestamp;
-use coracle_base::wire::{
-    Damage, append, take, {self},
-};
+use coracle_base::wire::{self, Damage, append, take};
 use sha2::{Digest, Sha256};
 
 use super::error;

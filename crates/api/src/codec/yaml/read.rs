@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Map, Value};
 use serde_saphyr::granit_parser::{
-    ErrorKind, Event, Marker, Parser, ScalarStyle, ScanError, StrInput, {self},
+    self, ErrorKind, Event, Marker, Parser, ScalarStyle, ScanError, StrInput,
 };
 
 use super::{Document, Position, Source, YamlError, YamlProblem, is_blank, scalar};

@@ -3,9 +3,7 @@
 use coracle_api::json::{items, text};
 use coracle_api::resources::{NODES, PODS};
 use coracle_api::typed::Container;
-use coracle_api::workload::pod::{
-    RESIZABLE, quantity, {self},
-};
+use coracle_api::workload::pod::{self, RESIZABLE, quantity};
 use coracle_api::{Cause, ObjectKey, Quantity, Status};
 use coracle_kinds::validation::field::same;
 use serde_json::Value;

@@ -4,16 +4,12 @@
 //! The target always belongs to this machine. A context's `server` never counts: it may lead to
 //! another machine, also through a tunnel.
 
-use std::path::{
-    Path, PathBuf, {self},
-};
+use std::path::{self, Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail};
 
 use crate::args::Down;
-use crate::kubeconfig::{
-    Context, Entry, Owner, {self},
-};
+use crate::kubeconfig::{self, Context, Entry, Owner};
 use crate::terminal::note;
 use crate::{connection, server_file};
 

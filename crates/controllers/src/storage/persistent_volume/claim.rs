@@ -3,9 +3,7 @@
 use std::sync::Arc;
 
 use coracle_api::resources::{PERSISTENT_VOLUMES, PODS, STORAGE_CLASSES};
-use coracle_api::storage::{
-    BOUND_BY_CONTROLLER, CLAIM_PROTECTION, Decoded, attribute, {self},
-};
+use coracle_api::storage::{self, BOUND_BY_CONTROLLER, CLAIM_PROTECTION, Decoded, attribute};
 use coracle_api::typed::{PersistentVolume, PersistentVolumeClaim, StorageClass};
 use coracle_api::{Object, ObjectKey};
 use coracle_store::View;

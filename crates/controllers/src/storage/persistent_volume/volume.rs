@@ -1,9 +1,7 @@
 //! The next step of a volume: its phase, its reclaim policy, and its finalizers.
 
 use coracle_api::resources::{NODES, PODS};
-use coracle_api::storage::{
-    BOUND_BY_CONTROLLER, FOLDER, VOLUME_PROTECTION, {self},
-};
+use coracle_api::storage::{self, BOUND_BY_CONTROLLER, FOLDER, VOLUME_PROTECTION};
 use coracle_api::typed::{Node, PersistentVolume, PersistentVolumeClaim};
 use coracle_api::{Object, ObjectKey};
 use coracle_store::View;

@@ -10,12 +10,8 @@ use serde_json::Value;
 use super::{ITEMS_MAX, structural};
 use crate::custom::formats;
 use crate::custom::node::{LazyPath, Node, TYPES, element_of};
-use crate::custom::rule::{
-    Compiler, VALIDATIONS, {self},
-};
-use crate::custom::validate::{
-    CAUSES_MAX, {self},
-};
+use crate::custom::rule::{self, Compiler, VALIDATIONS};
+use crate::custom::validate::{self, CAUSES_MAX};
 use crate::validation::field::{Causes, FieldPath};
 
 pub(super) const EMBEDDED: &str = "x-kubernetes-embedded-resource";

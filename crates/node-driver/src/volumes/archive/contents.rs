@@ -3,9 +3,7 @@
 
 use std::collections::VecDeque;
 use std::fs::File;
-use std::io::{
-    Cursor, Read, Seek as _, SeekFrom, {self},
-};
+use std::io::{self, Cursor, Read, Seek as _, SeekFrom};
 use std::ops::Range;
 
 use ring::digest::{Context, SHA256};

@@ -4,9 +4,7 @@
 //! size. So its input ends early here.
 
 use std::cell::Cell;
-use std::io::{
-    Read, {self},
-};
+use std::io::{self, Read};
 use std::path::Path;
 use std::rc::Rc;
 

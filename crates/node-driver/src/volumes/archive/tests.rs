@@ -1,8 +1,6 @@
 //! Archives keep the holes of sparse files, and hostile ones are refused.
 
-use std::fs::{
-    File, {self},
-};
+use std::fs::{self, File};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 
 use super::*;

@@ -1,9 +1,7 @@
 //! `ls` and `cat`: a look at a container's files.
 
 use std::ffi::OsString;
-use std::io::{
-    Write, {self},
-};
+use std::io::{self, Write};
 
 use cap_std::fs::Metadata;
 

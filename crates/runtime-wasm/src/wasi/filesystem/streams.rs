@@ -1,9 +1,7 @@
 //! The streams through which components write to files. Each write blocks its thread, as a
 //! component's other calls on files do.
 
-use std::io::{
-    Write as _, {self},
-};
+use std::io::{self, Write as _};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -13,9 +11,7 @@ use coracle_sandbox::usage::Position;
 use tokio::sync::oneshot;
 use wasmtime::StoreContextMut;
 use wasmtime::component::{FutureReader, Source, StreamConsumer, StreamReader, StreamResult};
-use wasmtime_wasi::p2::{
-    OutputStream, Pollable, StreamError, {self},
-};
+use wasmtime_wasi::p2::{self, OutputStream, Pollable, StreamError};
 use wasmtime_wasi::p3::bindings::filesystem::types::ErrorCode;
 
 use super::changes::Cursor;

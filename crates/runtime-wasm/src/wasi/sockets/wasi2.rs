@@ -10,11 +10,9 @@ use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 
 use wasmtime::component::{Linker, Resource};
-use wasmtime_wasi::p2::bindings::sockets::ip_name_lookup::{
-    ResolveAddressStream, {self},
-};
+use wasmtime_wasi::p2::bindings::sockets::ip_name_lookup::{self, ResolveAddressStream};
 use wasmtime_wasi::p2::bindings::sockets::network::{
-    ErrorCode, IpAddress, IpAddressFamily, IpSocketAddress, {self},
+    self, ErrorCode, IpAddress, IpAddressFamily, IpSocketAddress,
 };
 use wasmtime_wasi::p2::bindings::sockets::{
     tcp as tcp_bindings, tcp_create_socket, udp as udp_bindings, udp_create_socket,

@@ -7,12 +7,8 @@ use std::future::poll_fn;
 use std::net::IpAddr;
 
 use wasmtime::component::{Accessor, Linker, Resource};
-use wasmtime_wasi::p3::bindings::sockets::ip_name_lookup::{
-    ErrorCode as LookupCode, {self},
-};
-use wasmtime_wasi::p3::bindings::sockets::types::{
-    ErrorCode, IpAddress, IpAddressFamily, {self},
-};
+use wasmtime_wasi::p3::bindings::sockets::ip_name_lookup::{self, ErrorCode as LookupCode};
+use wasmtime_wasi::p3::bindings::sockets::types::{self, ErrorCode, IpAddress, IpAddressFamily};
 use wasmtime_wasi::p3::sockets::SocketError;
 
 use super::{Family, Fault, HasSockets, Lookup, LookupFault, Sockets, own};
