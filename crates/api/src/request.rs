@@ -171,6 +171,19 @@ impl Request {
             .map(|(_, value)| value.as_str())
     }
 
+    /// The non-empty values of the query parameter `dryRun`, which may be repeated.
+    pub fn dry_run_values(&self) -> impl Iterator<Item = &str> {
+        self.query
+            .iter()
+            .filter(|(name, value)| name == "dryRun" && !value.is_empty())
+            .map(|(_, value)| value.as_str())
+    }
+
+    /// Whether the query asks for a dry run. The body of a deletion can ask for one too.
+    pub fn is_dry_run(&self) -> bool {
+        self.dry_run_values().next().is_some()
+    }
+
     /// The first value of a header; `name` is in lower case.
     pub fn header(&self, name: &str) -> Option<&str> {
         self.headers

@@ -104,11 +104,7 @@ impl Attributes {
                 .filter(|value| !value.is_empty())
         };
         let options = json!({"fieldManager": param("fieldManager"), "fieldValidation": param("fieldValidation")});
-        let dry_run = context
-            .request
-            .query
-            .iter()
-            .any(|(name, value)| name == "dryRun" && !value.is_empty());
+        let dry_run = context.request.is_dry_run();
         Self::new(
             context,
             operation,

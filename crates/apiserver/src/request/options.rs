@@ -290,7 +290,7 @@ impl WriteOptions {
             manager.to_owned()
         };
         Ok(Self {
-            dry_run: request.param("dryRun").is_some_and(|v| !v.is_empty()),
+            dry_run: request.is_dry_run(),
             validation,
             manager,
             force,
@@ -321,12 +321,7 @@ fn default_manager(request: &Request) -> String {
 }
 
 fn dry_run_values(request: &Request) -> Vec<String> {
-    request
-        .query
-        .iter()
-        .filter(|(key, value)| key == "dryRun" && !value.is_empty())
-        .map(|(_, v)| v.clone())
-        .collect()
+    request.dry_run_values().map(str::to_owned).collect()
 }
 
 fn dry_run_causes(values: &[String]) -> Vec<Cause> {
@@ -426,5 +421,25 @@ fn field_of<'a>(object: &'a coracle_api::Object, field: &str) -> &'a str {
         "metadata.name" => &object.key().name,
         "metadata.namespace" => &object.key().namespace,
         other => object.attribute(other),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use coracle_api::{Method, UserInfo};
+
+    use super::*;
+
+    #[test]
+    fn any_value_of_a_repeated_dry_run_parameter_makes_a_dry_run() {
+        for values in [["", "All"], ["All", ""]] {
+            let request = Request::new(Method::Post, "/", UserInfo::anonymous())
+                .query("dryRun", values[0])
+                .query("dryRun", values[1]);
+            let write = WriteOptions::parse(&request, "CreateOptions", false).unwrap();
+            assert!(write.dry_run, "{values:?}");
+            let delete = DeleteOptions::from_query(&request).unwrap();
+            assert!(delete.dry_run, "{values:?}");
+        }
     }
 }

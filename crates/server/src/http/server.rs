@@ -202,7 +202,7 @@ impl Interception {
                 .map(|object| object.revision())
         };
         let before = revision();
-        let is_dry_run = request.param("dryRun").is_some();
+        let is_dry_run = request.is_dry_run();
         let older = self
             .accepts_stale
             .then(|| injector.older_view(&self.subject))
