@@ -1,12 +1,12 @@
 //! Pods that do not tolerate a `NoExecute` taint of their node, or not for long, are deleted.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use coracle_api::resources::{NODES, PODS};
 use coracle_api::typed::{Node, seconds};
 use coracle_api::workload::taint::{Taint, Toleration, tolerations_of};
-use coracle_api::{Object, ObjectKey};
+use coracle_api::{Object, ObjectKey, Uid};
 use coracle_base::Timestamp;
 use coracle_store::View;
 use serde_json::json;
@@ -20,7 +20,16 @@ use crate::{Action, Context, Controller, Outcome, Watch};
 #[derive(Debug, Default)]
 pub(crate) struct TaintEvictionController {
     /// Pods that will be deleted, to tell of it when they are not.
-    waiting: BTreeSet<ObjectKey>,
+    waiting: BTreeMap<ObjectKey, Waiting>,
+}
+
+/// A pod whose tolerations will expire.
+#[derive(Debug)]
+struct Waiting {
+    uid: Option<Uid>,
+    /// When each `NoExecute` taint of its node was first seen, by key. This stands in for a missing
+    /// `timeAdded`. As in Kubernetes, a new leader starts counting again.
+    first_seen: BTreeMap<String, Timestamp>,
 }
 
 impl Controller for TaintEvictionController {
@@ -48,21 +57,24 @@ impl Controller for TaintEvictionController {
             context.view,
             &ObjectKey::new(NODES, "", &entry.pod.spec.node_name),
         );
-        let taints = node
-            .iter()
-            .flat_map(|(_, value)| Node(value).spec().taints());
         let now = context.now.wall;
-        match deadline(&tolerations_of(&entry.object), taints, now) {
-            None if self.waiting.remove(key) => {
+        let uid = entry.object.metadata().uid.clone();
+        let before = self.waiting.remove(key).filter(|before| before.uid == uid);
+        let taints: Vec<Taint> = node
+            .iter()
+            .flat_map(|(_, value)| Node(value).spec().taints())
+            .filter(|taint| taint.effect == "NoExecute")
+            .collect();
+        let first_seen = first_seen(&taints, before.as_ref(), now);
+        match deadline(&tolerations_of(&entry.object), &taints, &first_seen, now) {
+            None if before.is_some() => {
                 vec![event(&entry.object, "Cancelling deletion of Pod")].into()
             }
             None => Outcome::default(),
-            Some(at) if at <= now => {
-                self.waiting.remove(key);
-                evict(context, &entry.object).into()
-            }
+            Some(at) if at <= now => evict(context, &entry.object).into(),
             Some(at) => {
-                self.waiting.insert(key.clone());
+                self.waiting
+                    .insert(key.clone(), Waiting { uid, first_seen });
                 Outcome {
                     requeue_after: Some(at.saturating_since(now)),
                     ..Outcome::default()
@@ -106,15 +118,31 @@ fn pods_of_node(view: &View, node: &Object) -> Vec<ObjectKey> {
 
 const NO_EXECUTE: &[u8] = br#""effect":"NoExecute""#;
 
+/// The next value of [`Waiting::first_seen`]. A taint that was removed is forgotten.
+fn first_seen(
+    taints: &[Taint],
+    before: Option<&Waiting>,
+    now: Timestamp,
+) -> BTreeMap<String, Timestamp> {
+    taints
+        .iter()
+        .map(|taint| {
+            let seen = before.and_then(|before| before.first_seen.get(&taint.key));
+            (taint.key.clone(), seen.copied().unwrap_or(now))
+        })
+        .collect()
+}
+
 /// The time of a pod's eviction. `None` means never, as with a toleration without seconds.
 fn deadline(
     tolerations: &[Toleration],
-    taints: impl Iterator<Item = Taint>,
+    no_execute: &[Taint],
+    first_seen: &BTreeMap<String, Timestamp>,
     now: Timestamp,
 ) -> Option<Timestamp> {
     let mut earliest: Option<Timestamp> = None;
-    for taint in taints.filter(|taint| taint.effect == "NoExecute") {
-        let added = taint.time_added.unwrap_or(now);
+    for taint in no_execute {
+        let added = taint.time_added.unwrap_or(first_seen[&taint.key]);
         let at = if taint.is_tolerated(tolerations) {
             taint
                 .toleration_seconds(tolerations)

@@ -53,3 +53,18 @@ fn a_toleration_without_seconds_is_for_ever() {
     h.advance(Duration::from_secs(100_000));
     assert_eq!(h.world.names(&PODS), ["p"]);
 }
+
+#[test]
+fn a_taint_without_a_time_counts_from_when_it_was_first_seen() {
+    let mut h = harness(
+        r#"[{"key":"k","operator":"Exists"},{"key":"manual","operator":"Exists","tolerationSeconds":300}]"#,
+    );
+    h.advance(Duration::from_secs(1000));
+    h.apply(r#"node/a spec.taints=[{"key":"manual","effect":"NoExecute"}]"#);
+    h.advance(Duration::from_secs(100));
+    h.apply("pod/p label=changed:yes");
+    h.advance(Duration::from_secs(199));
+    assert_eq!(h.world.names(&PODS), ["p"]);
+    h.advance(Duration::from_secs(1));
+    assert!(h.world.names(&PODS).is_empty());
+}
