@@ -279,13 +279,7 @@ impl Plan<'_> {
     }
 
     fn update(&self, slice: &Slice, ports: &[Value]) -> Option<Action> {
-        let labels = self.labels();
-        let mut changed = serde_json::Map::new();
-        for (name, value) in labels.as_object().into_iter().flatten() {
-            if slice.object.metadata().labels.get(name).map(String::as_str) != value.as_str() {
-                changed.insert(name.clone(), value.clone());
-            }
-        }
+        let changed = service::label_patch(&slice.object, &self.labels());
         let same_ports = EndpointSlice(&slice.value).ports().json() == ports;
         if same_ports
             && EndpointSlice(&slice.value).endpoints().json() == slice.endpoints.as_slice()

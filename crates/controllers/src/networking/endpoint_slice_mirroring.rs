@@ -16,7 +16,7 @@ use coracle_store::View;
 use serde_json::{Value, json};
 
 use crate::manager::ACTIONS_MAX;
-use crate::networking::service::{create_slice, service_name, slice_labels};
+use crate::networking::service::{create_slice, label_patch, service_name, slice_labels};
 use crate::object::{delete, patch, read, value_of};
 use crate::{Action, Context, Controller, Outcome, Watch};
 
@@ -206,16 +206,10 @@ fn update(
     ports: &[Value],
     wanted: &[Value],
 ) -> Option<Action> {
-    let labels = slice_labels(endpoints, MANAGER);
+    let labels = label_patch(slice, &slice_labels(endpoints, MANAGER));
     let value = EndpointSlice(value);
-    let has = |(name, label): (&String, &Value)| {
-        slice.metadata().labels.get(name).map(String::as_str) == label.as_str()
-    };
     let same_ports = value.ports().json() == ports;
-    if same_ports
-        && value.endpoints().json() == wanted
-        && labels.as_object().into_iter().flatten().all(has)
-    {
+    if same_ports && value.endpoints().json() == wanted && labels.is_empty() {
         return None;
     }
     Some(patch(
@@ -290,5 +284,18 @@ mod tests {
         h.apply(r#"service/web spec.selector={"app":"web"}"#);
         h.run_until_idle();
         assert!(h.world.names(&ENDPOINT_SLICES).is_empty());
+    }
+
+    #[test]
+    fn a_label_removed_from_the_endpoints_is_removed_from_their_slices() {
+        let mut h = harness(&format!(
+            "service/db spec.selector=null\nendpoints/db {SUBSETS} label=tier:back"
+        ));
+        h.run_until_idle();
+        let slice = format!("slice/{}", h.world.names(&ENDPOINT_SLICES)[0]);
+        assert_eq!(h.world.field(&slice, "metadata.labels.tier"), "back");
+        h.apply("endpoints/db metadata.labels=null");
+        h.run_until_idle();
+        assert_eq!(h.world.field(&slice, "metadata.labels.tier"), "null");
     }
 }

@@ -153,20 +153,12 @@ fn update(
     now: &str,
 ) -> Option<Action> {
     let capacity = truncated.then_some("truncated");
+    let changed = service::label_patch(current, labels);
     let same = value.subsets().json() == subsets
-        && json!(current.metadata().labels) == *labels
+        && changed.is_empty()
         && value.metadata().annotations().get(OVER_CAPACITY) == capacity;
     if same {
         return None;
-    }
-    let mut changed = labels.clone();
-    for name in current
-        .metadata()
-        .labels
-        .keys()
-        .filter(|name| labels.get(name.as_str()).is_none())
-    {
-        changed[name] = Value::Null;
     }
     let metadata =
         json!({"labels": changed, "annotations": {LAST_CHANGE: now, OVER_CAPACITY: capacity}});

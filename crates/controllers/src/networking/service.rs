@@ -7,7 +7,7 @@ use coracle_api::{Gvk, LabelSelector, Object, ObjectKey};
 use coracle_base::Rng;
 use coracle_store::View;
 use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 
 use crate::object::{controller_reference, label};
 use crate::pod::{Container, Pod, PodEntry};
@@ -127,6 +127,22 @@ pub(crate) fn slice_labels(owner: &Object, manager: &str) -> Value {
     labels[SERVICE_NAME_LABEL] = (*owner.key().name).into();
     labels[MANAGED_BY] = manager.into();
     labels
+}
+
+/// The merge patch that gives an object exactly the `wanted` labels; empty if it has them.
+pub(crate) fn label_patch(object: &Object, wanted: &Value) -> Map<String, Value> {
+    let current = &object.metadata().labels;
+    let changed = wanted
+        .as_object()
+        .into_iter()
+        .flatten()
+        .filter(|(name, value)| current.get(*name).map(String::as_str) != value.as_str())
+        .map(|(name, value)| (name.clone(), value.clone()));
+    let removed = current
+        .keys()
+        .filter(|name| wanted.get(name.as_str()).is_none())
+        .map(|name| (name.clone(), Value::Null));
+    changed.chain(removed).collect()
 }
 
 /// Creates an EndpointSlice. `slice` has all fields but the kind and the metadata.

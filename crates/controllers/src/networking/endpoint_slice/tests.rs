@@ -246,3 +246,15 @@ fn a_full_slice_follows_the_zone_of_a_node() {
         );
     }
 }
+
+#[test]
+fn a_label_removed_from_the_service_is_removed_from_its_slices() {
+    let mut world = crate::testing::World::new(r#"service/web metadata.labels={"tier":"front"}"#);
+    let mut controller = controller();
+    run(&mut controller, "service/web", &mut world);
+    let slice = format!("slice/{}", world.names(&ENDPOINT_SLICES)[0]);
+    assert_eq!(world.field(&slice, "metadata.labels.tier"), "front");
+    world.apply_line("service/web metadata.labels=null");
+    run(&mut controller, "service/web", &mut world);
+    assert_eq!(world.field(&slice, "metadata.labels.tier"), "null");
+}
