@@ -1,12 +1,12 @@
 //! Removes leftover pods: those of a deleted node, terminating pods without a node, and ended pods
 //! beyond a limit.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use coracle_api::resources::{NODES, PODS};
 use coracle_api::workload::pod::is_terminal;
-use coracle_api::{Object, ObjectKey};
+use coracle_api::{Object, ObjectKey, Uid};
 use coracle_base::{Instant, Timestamp};
 use coracle_store::View;
 use serde_json::json;
@@ -26,7 +26,7 @@ const QUARANTINE: Duration = Duration::from_secs(40);
 pub(crate) struct PodGarbageCollector {
     terminated_max: usize,
     /// Ended pods, the oldest first.
-    terminated: BTreeSet<(Option<Timestamp>, ObjectKey)>,
+    terminated: BTreeMap<(Option<Timestamp>, ObjectKey), Option<Uid>>,
     created: BTreeMap<ObjectKey, Option<Timestamp>>,
     /// Since when a node that pods name is missing.
     missing: BTreeMap<String, Instant>,
@@ -43,7 +43,7 @@ impl PodGarbageCollector {
     pub(crate) fn keeping(terminated_max: usize) -> Self {
         Self {
             terminated_max,
-            terminated: BTreeSet::new(),
+            terminated: BTreeMap::new(),
             created: BTreeMap::new(),
             missing: BTreeMap::new(),
         }
@@ -60,7 +60,8 @@ impl PodGarbageCollector {
         let created = pod.metadata().creation_timestamp;
         self.forget_ended(&key);
         self.created.insert(key.clone(), created);
-        self.terminated.insert((created, key));
+        self.terminated
+            .insert((created, key), pod.metadata().uid.clone());
     }
 
     fn surplus(&self) -> Vec<Action> {
@@ -68,7 +69,7 @@ impl PodGarbageCollector {
         self.terminated
             .iter()
             .take(surplus)
-            .map(|(_, key)| force(key, None))
+            .map(|((_, key), uid)| force(key, uid.clone()))
             .collect()
     }
 }
@@ -113,7 +114,7 @@ impl Controller for PodGarbageCollector {
                 )]
                 .into();
             }
-            return vec![force(key, Some(&entry.object))].into();
+            return vec![force(key, entry.object.metadata().uid.clone())].into();
         }
         if context
             .view
@@ -172,8 +173,7 @@ fn pods_of_gone_node(view: &View, node: &Object) -> Vec<ObjectKey> {
 }
 
 /// Deletes at once: no agent exists to end the pod gracefully.
-fn force(key: &ObjectKey, pod: Option<&Object>) -> Action {
-    let uid = pod.and_then(|pod| pod.metadata().uid.clone());
+fn force(key: &ObjectKey, uid: Option<Uid>) -> Action {
     Action::Delete {
         key: key.clone(),
         uid,
@@ -204,8 +204,8 @@ fn fail_and_force(context: Context<'_>, entry: &PodEntry) -> Vec<Action> {
             json!({"phase": "Failed", "conditions": conditions}),
         ));
     }
-    actions
-        .push(force(entry.object.key(), Some(&entry.object)).after([entry.object.key().clone()]));
+    let key = entry.object.key();
+    actions.push(force(key, entry.object.metadata().uid.clone()).after([key.clone()]));
     actions
 }
 

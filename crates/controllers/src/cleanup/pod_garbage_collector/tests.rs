@@ -1,5 +1,6 @@
 use super::*;
-use crate::testing::Harness;
+use crate::testing::{Harness, World, key_of};
+use crate::{PodIndex, Refusals};
 
 #[test]
 fn pods_of_a_node_that_is_gone_fail_and_go_after_a_while() {
@@ -34,4 +35,36 @@ fn the_oldest_of_too_many_ended_pods_go() {
         h.advance(Duration::from_secs(1));
     }
     assert_eq!(h.world.names(&PODS), ["p2", "p3"]);
+}
+
+#[test]
+fn the_deletion_of_an_ended_pod_cannot_hit_a_new_pod_of_the_same_name() {
+    let mut collector = PodGarbageCollector::keeping(1);
+    let mut reconcile = |world: &World, pod: &str| {
+        let view = world.view();
+        let context = Context {
+            view: &view,
+            pods: &PodIndex::of(&view),
+            now: world.now,
+            refusals: &Refusals::default(),
+        };
+        collector.reconcile(context, &key_of(pod)).actions
+    };
+    let mut world =
+        World::new("node/n\npod/a node=n phase=Succeeded\npod/b node=n phase=Succeeded");
+    let ended = world
+        .view()
+        .object(&key_of("pod/a"))
+        .unwrap()
+        .metadata()
+        .uid
+        .clone();
+    assert!(reconcile(&world, "pod/a").is_empty());
+    world.remove("pod/a");
+    world.apply_line("pod/a node=n phase=Running");
+    let actions = reconcile(&world, "pod/b");
+    assert!(
+        matches!(&actions[..], [Action::Delete { uid, .. }] if *uid == ended),
+        "{actions:?}"
+    );
 }
