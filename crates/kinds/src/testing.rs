@@ -29,6 +29,12 @@ impl World {
         }
     }
 
+    /// Makes the following requests as this user.
+    pub(crate) fn with_user(mut self, user: UserInfo) -> Self {
+        self.request.user = user;
+        self
+    }
+
     /// Puts an object into the state.
     #[track_caller]
     pub(crate) fn with(self, resource: &GroupResource, object: Value) -> Self {

@@ -18,6 +18,7 @@ use crate::validation::field::same;
 
 /// The namespace of nodes' leases.
 const LEASES: &str = "kube-node-lease";
+const FOREIGN_LEASE: &str = "can only access node lease with the same name as the requesting node";
 
 /// The name of the node that a user is.
 pub fn name_of(user: &UserInfo) -> Option<&str> {
@@ -138,6 +139,19 @@ pub(crate) fn check_created_node(user: &UserInfo, name: &str) -> Result<(), Stat
     }
 }
 
+/// A Lease that a node creates is its own. The authorizer cannot check this, because the name is in
+/// the body.
+pub(crate) fn check_created_lease(user: &UserInfo, name: &str) -> Result<(), Status> {
+    match name_of(user) {
+        Some(node) if node != name => Err(Status::forbidden(
+            &coracle_api::resources::LEASES,
+            name,
+            FOREIGN_LEASE,
+        )),
+        _ => Ok(()),
+    }
+}
+
 /// A node changes neither the labels of its pod, by which Services select it, nor the claims that
 /// the pod uses.
 pub(crate) fn check_pod_status(user: &UserInfo, new: &Value, old: &Value) -> Result<(), Status> {
@@ -204,7 +218,7 @@ fn lease(node: &str, asked: &ResourceAttributes<'_>) -> Result<(), String> {
         ));
     }
     if asked.verb != "create" && asked.name != node {
-        return Err("can only access node lease with the same name as the requesting node".into());
+        return Err(FOREIGN_LEASE.into());
     }
     Ok(())
 }
