@@ -160,10 +160,14 @@ impl Scheduler {
         caught(|| decide(self)).unwrap_or_else(|panic| {
             tracing::error!(pod = %pod.key, panic, "the scheduler panicked on a pod, and puts it aside");
             self.assumed.remove(&pod.key);
+            self.reserved.remove(&pod.key);
             self.cluster = ClusterView::default();
             self.hopeless = None;
             for (pod, node) in self.assumed.values() {
                 self.cluster.place(pod, node);
+            }
+            for reservation in self.reserved.values() {
+                self.cluster.place(&reservation.pod, &reservation.node);
             }
             self.sweep = Sweep::of(WATCHED);
             self.refuse(pod, reasons::PANICKED.to_owned())
@@ -372,8 +376,9 @@ impl Scheduler {
                     let patches = self
                         .cluster
                         .node(&node)
-                        .and_then(|node| volumes.patches(node));
-                    return self.reserve(pod, claim, patches.unwrap_or_default(), reservation);
+                        .and_then(|node| volumes.patches(node))
+                        .unwrap_or_default();
+                    return self.reserve(pod, node, claim, patches, reservation);
                 }
                 self.assumed
                     .insert(key.clone(), (Arc::clone(pod), Arc::clone(&node)));

@@ -20,6 +20,8 @@ const PATIENCE: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
 pub(super) struct Reservation {
+    pub(super) pod: Arc<PodInfo>,
+    pub(super) node: Arc<str>,
     until: Instant,
     /// The claims and volumes that its decision writes.
     pub(super) writing: Vec<ObjectKey>,
@@ -29,7 +31,8 @@ impl Scheduler {
     /// The decision on a pod that has its place, but not yet this claim's volume.
     pub(super) fn reserve(
         &mut self,
-        pod: &PodInfo,
+        pod: &Arc<PodInfo>,
+        node: Arc<str>,
         claim: &str,
         patches: Patches,
         before: Option<Reservation>,
@@ -38,8 +41,13 @@ impl Scheduler {
             .filter(|_| patches.is_empty())
             .map_or(self.now + PATIENCE, |before| before.until);
         let writing = patches.iter().map(|(key, _)| key.clone()).collect();
-        self.reserved
-            .insert(pod.key.clone(), Reservation { until, writing });
+        let reservation = Reservation {
+            pod: Arc::clone(pod),
+            node,
+            until,
+            writing,
+        };
+        self.reserved.insert(pod.key.clone(), reservation);
         if until <= self.now {
             return self.refuse(
                 pod,

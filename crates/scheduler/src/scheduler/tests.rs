@@ -1,6 +1,7 @@
 use std::time::Duration;
 
-use coracle_api::{Attributes, canonical_json};
+use coracle_api::resources::{PERSISTENT_VOLUME_CLAIMS, STORAGE_CLASSES};
+use coracle_api::{Attributes, canonical_json, storage};
 use coracle_base::Timestamp;
 use coracle_store::{Entry, Store, StoreOptions, Transaction, Write};
 use serde_json::{Value, json};
@@ -53,7 +54,12 @@ impl Cluster {
     }
 
     fn put(&mut self, key: &ObjectKey, value: &Value) {
+        let claims: Vec<&str> = coracle_api::json::items(&value["spec"], "volumes")
+            .iter()
+            .filter_map(|volume| volume["persistentVolumeClaim"]["claimName"].as_str())
+            .collect();
         let attributes = Attributes::from([
+            (storage::attribute::CLAIMS.to_owned(), claims.join(",")),
             (
                 "spec.nodeName".to_owned(),
                 value["spec"]["nodeName"]
@@ -685,6 +691,46 @@ fn a_pod_that_makes_the_scheduler_panic_waits_and_the_others_are_placed_with_all
     assert_eq!(decided.len(), 1);
     c.now = c.now.after(Duration::from_secs(1));
     assert!(c.schedule().contains(&"bad -> a".to_owned()));
+}
+
+#[test]
+fn a_pod_that_waits_for_its_volume_keeps_its_place_through_a_panic() {
+    let mut c = Cluster::new();
+    c.node("a", json!({}));
+    c.put(
+        &ObjectKey::new(STORAGE_CLASSES, "", "local"),
+        &json!({
+            "metadata": {"name": "local", "uid": "class"},
+            "provisioner": "example.com/local",
+            "volumeBindingMode": "WaitForFirstConsumer",
+        }),
+    );
+    c.put(
+        &ObjectKey::new(PERSISTENT_VOLUME_CLAIMS, "default", "data"),
+        &json!({
+            "metadata": {"name": "data", "namespace": "default", "uid": "claim"},
+            "spec": {"storageClassName": "local"},
+        }),
+    );
+    let volume = json!({"name": "data", "persistentVolumeClaim": {"claimName": "data"}});
+    c.cpu("reserved", "3", json!({"volumes": [volume]}));
+    let view = c.store.view();
+    let decisions = c.scheduler.schedule(&view, c.now, &mut c.rng, 10);
+    assert!(
+        matches!(decisions[..], [Decision::Reserve { .. }]),
+        "{decisions:?}"
+    );
+    c.cpu("bad", "1", json!({}));
+    c.cpu("large", "2", json!({}));
+    let bad = Arc::clone(&c.scheduler.pods[&pod_key("bad")]);
+    assert_eq!(c.scheduler.queue.pop(c.now.mono), Some(pod_key("bad")));
+    let decision = c.scheduler.attempt(&bad, |_| panic!("a fault"));
+    c.carry_out(&decision);
+    let decided = c.schedule();
+    assert!(
+        decided[0].starts_with("large: 0/1 nodes are available: 1 Insufficient cpu."),
+        "{decided:?}"
+    );
 }
 
 #[test]
