@@ -202,7 +202,7 @@ impl FromStr for Quantity {
         if (whole.is_empty() && fraction.is_empty()) || fraction.contains('.') {
             return Err(ParseQuantityError);
         }
-        let (multiplier, divisor) = scale(suffix).ok_or(ParseQuantityError)?;
+        let scale = Scale::of(suffix).ok_or(ParseQuantityError)?;
         let mantissa = format!("{whole}{fraction}");
         let mantissa: i128 = mantissa.trim_start_matches('0').parse().or_else(
             |error: std::num::ParseIntError| {
@@ -213,48 +213,76 @@ impl FromStr for Quantity {
                 }
             },
         )?;
-        let fraction_scale =
-            10_i128.checked_pow(u32::try_from(fraction.len()).map_err(|_| ParseQuantityError)?);
-        let denominator = fraction_scale
-            .and_then(|scale| scale.checked_mul(divisor))
-            .ok_or(ParseQuantityError)?;
+        let decimals = i32::try_from(fraction.len()).map_err(|_| ParseQuantityError)?;
         // Too large is capped, too fine is rounded away from zero, as Kubernetes does.
         let limit = i128::from(i64::MAX) * NANO;
-        let nanos = mantissa
-            .checked_mul(multiplier)
-            .and_then(|n| n.checked_mul(NANO))
-            .map_or(limit, |n| div_ceil(n, denominator))
-            .min(limit);
+        let nanos = scale.nanos(mantissa, decimals).min(limit);
         Ok(Self {
             nanos: if negative { -nanos } else { nanos },
         })
     }
 }
 
-fn scale(suffix: &str) -> Option<(i128, i128)> {
-    let binary = |power: u32| Some((1024_i128.pow(power), 1));
-    match suffix {
-        "" => Some((1, 1)),
-        "n" => Some((1, 1_000_000_000)),
-        "u" => Some((1, 1_000_000)),
-        "m" => Some((1, 1000)),
-        "k" => Some((1000, 1)),
-        "M" => Some((1_000_000, 1)),
-        "G" => Some((1_000_000_000, 1)),
-        "T" => Some((1_000_000_000_000, 1)),
-        "P" => Some((1_000_000_000_000_000, 1)),
-        "E" => Some((1_000_000_000_000_000_000, 1)),
-        "Ki" => binary(1),
-        "Mi" => binary(2),
-        "Gi" => binary(3),
-        "Ti" => binary(4),
-        "Pi" => binary(5),
-        "Ei" => binary(6),
-        _ => {
-            let exponent: i32 = suffix.strip_prefix(['e', 'E'])?.parse().ok()?;
-            let power = 10_i128.checked_pow(exponent.unsigned_abs())?;
-            Some(if exponent < 0 { (1, power) } else { (power, 1) })
+/// The factor that a suffix stands for: `multiplier` times ten to the power of `exponent`.
+#[derive(Clone, Copy)]
+struct Scale {
+    multiplier: i128,
+    exponent: i32,
+}
+
+impl Scale {
+    fn of(suffix: &str) -> Option<Self> {
+        let binary = |power: u32| Self {
+            multiplier: 1024_i128.pow(power),
+            exponent: 0,
+        };
+        let decimal = |exponent: i32| Self {
+            multiplier: 1,
+            exponent,
+        };
+        Some(match suffix {
+            "" => decimal(0),
+            "n" => decimal(-9),
+            "u" => decimal(-6),
+            "m" => decimal(-3),
+            "k" => decimal(3),
+            "M" => decimal(6),
+            "G" => decimal(9),
+            "T" => decimal(12),
+            "P" => decimal(15),
+            "E" => decimal(18),
+            "Ki" => binary(1),
+            "Mi" => binary(2),
+            "Gi" => binary(3),
+            "Ti" => binary(4),
+            "Pi" => binary(5),
+            "Ei" => binary(6),
+            _ => {
+                let exponent: i32 = suffix.strip_prefix(['e', 'E'])?.parse().ok()?;
+                if exponent.unsigned_abs() > i128::MAX.ilog10() {
+                    return None;
+                }
+                decimal(exponent)
+            }
+        })
+    }
+
+    /// Scales a non-negative number, whose last `decimals` digits are its fraction, to billionths.
+    /// The result is rounded up, and saturates.
+    fn nanos(self, mantissa: i128, decimals: i32) -> i128 {
+        let shift = (self.exponent + 9).saturating_sub(decimals);
+        // Long multiplication of the digits below a billionth. Multiplying the whole mantissa first
+        // could overflow although the result is small.
+        let mut whole = mantissa;
+        let mut carry = 0;
+        for _ in shift..0 {
+            carry = div_ceil(carry + whole % 10 * self.multiplier, 10);
+            whole /= 10;
         }
+        whole
+            .saturating_mul(10_i128.saturating_pow(shift.max(0).unsigned_abs()))
+            .saturating_mul(self.multiplier)
+            .saturating_add(carry)
     }
 }
 
@@ -300,5 +328,25 @@ mod tests {
         }
         assert_eq!("1500m".parse::<Quantity>().unwrap().units(), 2);
         assert_eq!("512Mi".parse::<Quantity>().unwrap().units(), 512 << 20);
+    }
+
+    #[test]
+    fn a_long_fraction_is_rounded_up_and_only_a_large_amount_is_capped() {
+        let limit = i128::from(i64::MAX) * NANO;
+        for (text, nanos) in [
+            ("1.000000000000Ei", (1 << 60) * NANO),
+            ("1.500000000000000000000000000000000000Ei", (3 << 59) * NANO),
+            ("1.000000000000000000000000000001Ei", (1 << 60) * NANO + 1),
+            ("0.3333333333333333333333333333333", 333_333_334),
+            ("-0.3333333333333333333333333333333", -333_333_334),
+            ("0.00000000000000000000000000000001e32", NANO),
+            ("1e-38", 1),
+            ("0e38", 0),
+            ("1e38", limit),
+            ("8.000000000000Ei", limit),
+            ("99999999999999999999999999.999999999999Ei", limit),
+        ] {
+            assert_eq!(text.parse().map(Quantity::nanos), Ok(nanos), "{text}");
+        }
     }
 }
