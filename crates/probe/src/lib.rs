@@ -7,7 +7,7 @@
 mod grpc;
 mod http;
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::pin::Pin;
 use std::time::Duration;
 
@@ -82,6 +82,7 @@ async fn run(
 /// Where a probe goes, as texts and the `host` header have it.
 pub fn authority(address: IpAddr, host: Option<&str>, port: u16) -> String {
     match host {
+        Some(host) if host.parse::<Ipv6Addr>().is_ok() => format!("[{host}]:{port}"),
         Some(host) => format!("{host}:{port}"),
         None => SocketAddr::new(address, port).to_string(),
     }
@@ -101,4 +102,17 @@ async fn open(connect: &dyn Connect, host: Option<&str>, port: u16) -> Result<By
         .connect(host, port)
         .await
         .map_err(|error| error.message)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_ipv6_host_is_written_in_brackets() {
+        let address = [10, 42, 0, 2].into();
+        assert_eq!(authority(address, Some("fd00::1"), 80), "[fd00::1]:80");
+        assert_eq!(authority(address, Some("192.0.2.1"), 80), "192.0.2.1:80");
+        assert_eq!(authority(address, Some("web"), 80), "web:80");
+    }
 }
