@@ -8,7 +8,7 @@ use coracle_http::client::{Stream, http1};
 use coracle_outbound::{HandshakeError, TlsClient};
 use coracle_runtime::ProbeResult;
 use http::response::Parts;
-use http::{HeaderName, HeaderValue, Request};
+use http::{HeaderMap, HeaderName, HeaderValue, Request};
 use tokio_util::compat::FuturesAsyncReadCompatExt as _;
 use url::{Position, Url};
 
@@ -176,13 +176,20 @@ fn request(
     );
     map.insert(http::header::ACCEPT, HeaderValue::from_static("*/*"));
     map.insert(http::header::CONNECTION, HeaderValue::from_static("close"));
+    let mut custom = HeaderMap::new();
     for (name, value) in headers {
         let name = HeaderName::from_bytes(name.as_bytes())
             .map_err(|_| invalid(&format!("header {name:?}")))?;
         let value = HeaderValue::from_str(value)
             .map_err(|_| invalid(&format!("the value of header {name}")))?;
-        map.insert(name, value);
+        // Go's client sends only the first value of these two.
+        let is_single = name == http::header::HOST || name == http::header::USER_AGENT;
+        if !(is_single && custom.contains_key(&name)) {
+            custom.append(name, value);
+        }
     }
+    // This replaces each default that the pod names.
+    map.extend(custom);
     Ok(request)
 }
 
@@ -249,5 +256,23 @@ mod tests {
                 "{path}"
             );
         }
+    }
+
+    #[test]
+    fn repeated_headers_are_all_sent_and_replace_the_defaults() {
+        let headers = [
+            ("Accept", "text/html"),
+            ("accept", "text/plain"),
+            ("Host", "first"),
+            ("Host", "second"),
+        ]
+        .map(|(name, value)| (name.to_owned(), value.to_owned()));
+        let Ok(request) = request("10.42.0.2:80", "/", &headers) else {
+            panic!("the headers are valid");
+        };
+        let values = |name: &str| Vec::from_iter(request.headers().get_all(name));
+        assert_eq!(values("accept"), ["text/html", "text/plain"]);
+        assert_eq!(values("host"), ["first"]);
+        assert_eq!(values("user-agent"), ["kube-probe/1.36"]);
     }
 }
