@@ -22,7 +22,7 @@ use coracle_benches::{
     jobs, languages, lists, members, network, scale, scheduling, start, wasm, writes,
 };
 
-/// The one of the binary `coracle`.
+/// The same allocator as the `coracle` binary.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

@@ -1,4 +1,4 @@
-//! A service of WASI 0.3 that answers with the body of the request.
+//! A WASI 0.3 service that echoes the request body.
 
 use wasip3::http::types::{ErrorCode, Fields, Request, Response};
 use wasip3::wit_future;

@@ -1,5 +1,5 @@
-//! A service of WASI 0.3 that sends several requests to the server in its environment, and then
-//! answers.
+//! A WASI 0.3 service that sends several requests to the server named in its environment before it
+//! responds.
 
 use coracle_bench_guests::ANSWER;
 use wasip3::http::client;

@@ -1,4 +1,4 @@
-//! A service of WASI 0.2 that answers every request alike. It has an instance for each.
+//! A WASI 0.2 service that returns a fixed response. Each request gets its own instance.
 
 use coracle_bench_guests::ANSWER;
 use wasip2::exports::http::incoming_handler::Guest;
@@ -16,7 +16,7 @@ impl Guest for Hello {
         let body = response.body().expect("the body is taken once");
         ResponseOutparam::set(out, Ok(response));
         let stream = body.write().expect("the stream is taken once");
-        // A client that is gone reads no answer.
+        // A write error only means that the client has disconnected.
         let sent = stream.blocking_write_and_flush(ANSWER);
         drop(stream);
         if sent.is_ok() {

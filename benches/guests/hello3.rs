@@ -1,4 +1,4 @@
-//! A service of WASI 0.3 that answers every request alike. Its instances answer many.
+//! A WASI 0.3 service that returns a fixed response. Each instance serves many requests.
 
 use coracle_bench_guests::ANSWER;
 use wasip3::http::types::{ErrorCode, Fields, Request, Response};

@@ -1,4 +1,4 @@
-//! The response of the guests that serve.
+//! The response shared by the HTTP guests.
 
-/// The whole answer.
+/// The response body.
 pub const ANSWER: &[u8] = b"hello";

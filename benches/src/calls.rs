@@ -1,5 +1,5 @@
-//! Calls between a host and its guests, beside a bare wasmtime host with the same bindings and
-//! beside HTTP through the API's proxy.
+//! Calls between a host and its guests, compared with a bare wasmtime host that has the same
+//! bindings, and with HTTP through the API server's proxy.
 
 use std::path::Path;
 use std::time::Duration;
@@ -73,7 +73,7 @@ fn plain(error: coracle::wasmtime::Error) -> anyhow::Error {
     anyhow::anyhow!("{error:#}")
 }
 
-/// The processor time of one call, while `tasks` tasks each make `calls` calls through `task`.
+/// Returns the CPU time per call while `tasks` tasks each make `calls` calls through `task`.
 async fn each<F>(tasks: u32, calls: u32, mut task: impl FnMut(u32) -> F) -> Result<Duration>
 where
     F: Future<Output = Result<()>> + Send + 'static,
@@ -83,7 +83,7 @@ where
         .await?
         .into_iter()
         .collect::<Result<()>>()?;
-    // In thousands, because a `Duration` has no fractions of a nanosecond.
+    // Scale by 1,000, because a `Duration` cannot hold fractions of a nanosecond.
     Ok(time.used()? * 1_000 / (tasks * calls))
 }
 
@@ -123,7 +123,7 @@ async fn serve(
     Ok(cluster.component(&format!("service/{name}"))?)
 }
 
-/// Measures both directions. `scratch` takes the builds of the guests.
+/// Measures calls in both directions. The guests are built in `scratch`.
 pub async fn measure(report: &mut Report, scratch: &Path) -> Result<()> {
     let guests = crate::wasm::built(scratch, "benches/guests", "--examples")?.join("examples");
     let library = std::fs::read(guests.join("library.wasm"))?;

@@ -1,5 +1,5 @@
-//! The client of the benches that come from outside: a process of its own, so that the server's
-//! processor time is the server's alone.
+//! An external client. It runs in its own process, so that its CPU time is not counted as the
+//! server's.
 
 use std::io::{Read as _, Write as _};
 use std::net::SocketAddr;
@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
 
-/// The argument that makes the bench's program this client.
+/// The argument that runs the bench binary as this client.
 pub const ARGUMENT: &str = "client";
 
 /// The client's work and its server.
@@ -36,10 +36,10 @@ pub(crate) struct Order {
 /// The client's work.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Work {
-    /// Creates objects over many connections; answers with the seconds that they took together.
+    /// Creates objects over many connections, and reports the total time in seconds.
     Creates(Creates),
-    /// Reads a path again and again over one connection; answers with the seconds of each time and
-    /// the bytes of the last.
+    /// Reads a path repeatedly over one connection. Reports the duration of each read in seconds,
+    /// and the size of the last response.
     Reads(Reads),
 }
 
@@ -50,7 +50,7 @@ pub(crate) struct Creates {
     pub(crate) requests: usize,
     /// Where objects are created.
     pub(crate) path: String,
-    /// An object; `NAME` in it becomes each one's own.
+    /// An object template. `NAME` is replaced with each object's name.
     pub(crate) object: String,
 }
 
@@ -70,7 +70,7 @@ pub(crate) enum Version {
     Http2,
 }
 
-/// Runs the client in a process of its own; returns its answer.
+/// Runs the client in a separate process and returns its result.
 pub(crate) fn run<T: DeserializeOwned>(cluster: &Cluster, work: Work) -> anyhow::Result<T> {
     let order = Order {
         address: cluster.address().context("the cluster listens")?,
@@ -94,7 +94,7 @@ pub(crate) fn run<T: DeserializeOwned>(cluster: &Cluster, work: Work) -> anyhow:
     Ok(serde_json::from_slice(&output.stdout)?)
 }
 
-/// The client's program: its order on standard input, its answer on standard output.
+/// The client's entry point. Reads the work from stdin and writes the result to stdout.
 #[expect(
     clippy::print_stdout,
     reason = "its answer to the process that started it"
@@ -117,7 +117,7 @@ pub fn main() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A connection that offers one version of HTTP, and speaks it.
+/// Opens a connection that offers only the given HTTP version.
 #[expect(
     deprecated,
     reason = "ring stays the provider: see docs/design/dependencies.md"
@@ -148,7 +148,7 @@ pub(crate) async fn connect(
     ))
 }
 
-/// The head of a request, in the form that the version wants.
+/// Builds a request head in the form that the HTTP version requires.
 pub(crate) fn request(
     order: &Order,
     version: Version,
@@ -173,7 +173,7 @@ enum Sender {
 }
 
 impl Sender {
-    /// Sends a request once the connection is done with the one before.
+    /// Sends a request once the connection is ready for it.
     async fn send(
         &mut self,
         request: http::Request<Full<Bytes>>,
@@ -192,7 +192,7 @@ impl Sender {
 }
 
 async fn read(order: &Order, reads: &Reads) -> anyhow::Result<(Vec<Duration>, usize)> {
-    /// As large a window as Go's client gives a stream.
+    /// The stream window size of Go's HTTP/2 client.
     const WINDOW: u32 = 4 << 20;
     let io = connect(order, reads.version).await?;
     let mut sender = match reads.version {

@@ -1,8 +1,7 @@
-//! The processor time of one binary against that of another: `CORACLE_BENCH_PROGRAM` against
-//! `CORACLE_BENCH_BASELINE`.
+//! Compares the CPU time of two binaries: `CORACLE_BENCH_PROGRAM` and `CORACLE_BENCH_BASELINE`.
 //!
-//! The machine's speed changes within seconds. So the two do the same work at the same time, each
-//! round in new processes. A ratio is the median of the rounds' ratios.
+//! The machine's speed varies from second to second, so both binaries do the same work at the same
+//! time, in new processes for each round. Each reported ratio is the median over all rounds.
 
 use std::path::Path;
 use std::time::Duration;
@@ -28,7 +27,7 @@ const NODES: usize = PODS.div_ceil(30);
 const CLIENTS: usize = 32;
 const CREATES: usize = 10_000;
 const READS: usize = 30_000;
-/// The time that the nodes get to finish their start.
+/// How long the nodes get to finish starting.
 const START_REST: Duration = Duration::from_secs(1);
 
 /// The rows, each with the target of its ratio.
@@ -109,8 +108,8 @@ async fn side_by_side<const N: usize>(
     Ok(())
 }
 
-/// The node's processor time for each of `count` parts of some work, in microseconds. Both sides
-/// begin and leave together.
+/// Returns the node's CPU time per operation, in microseconds, for work that consists of `count`
+/// operations. Both sides start and finish together.
 async fn each<T>(
     node: &Node,
     both: &Barrier,
@@ -191,7 +190,7 @@ async fn install_operator(api: &Api) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The times of a create and of a get.
+/// Measures one create and one get.
 async fn requests(program: &Path, both: &Barrier) -> anyhow::Result<[f64; 2]> {
     let dir = tempfile::tempdir()?;
     let node = Node::up(program, dir.path(), &["--nodes", "0", "--fake-nodes", "1"]).await?;

@@ -26,7 +26,7 @@ pub const PARTS: [&str; 3] = ["containers-start", "containers-many", "containers
 
 pub(crate) const SOCKET: &str = "/var/run/docker.sock";
 pub(crate) const IMAGE: &str = "coracle.bench/busybox:1";
-/// What finds the bench's own containers and network.
+/// The filter that matches the bench's own containers and network.
 pub(crate) const OURS: &str = "label=coracle.bench=yes";
 const BUSYBOX: &str = "/bin/busybox";
 pub(crate) const NAMESPACE: &str = "/api/v1/namespaces/default/pods";
@@ -66,7 +66,8 @@ pub async fn measure(report: &mut Report, wanted: impl Fn(&str) -> bool) -> anyh
     result
 }
 
-/// A member whose node asks the Engine at this socket, and the filter that finds what it has there.
+/// Starts a member whose node uses the Engine at `socket`. Also returns the filter that matches the
+/// node's Docker resources.
 pub(crate) fn one_node(directory: &Path, socket: &Path) -> anyhow::Result<(Member, String)> {
     network()?;
     let extras = Extras {
@@ -78,7 +79,7 @@ pub(crate) fn one_node(directory: &Path, socket: &Path) -> anyhow::Result<(Membe
     Ok((member, node))
 }
 
-/// The image: busybox with the names that are used of it.
+/// Builds a busybox image with the applets that the bench uses.
 pub(crate) fn image() -> anyhow::Result<()> {
     let folder = tempfile::tempdir()?;
     let bin = folder.path().join("bin");
@@ -91,7 +92,7 @@ pub(crate) fn image() -> anyhow::Result<()> {
     import(folder.path(), IMAGE)
 }
 
-/// Gives the Engine an image of a folder.
+/// Imports a directory into the Engine as an image.
 pub(crate) fn import(folder: &Path, name: &str) -> anyhow::Result<()> {
     let mut tar = Command::new("tar")
         .arg("-C")
@@ -114,8 +115,8 @@ pub(crate) fn import(folder: &Path, name: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The network's name. The Engine may keep one of an earlier run for ever that lost track of its
-/// containers.
+/// Returns the network's name. A network from an earlier run may remain forever if the Engine lost
+/// track of its containers.
 fn network_name() -> String {
     format!("coracle-bench-{}", std::process::id())
 }
@@ -139,7 +140,7 @@ fn network() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Removes containers, and their leftovers, by these filters.
+/// Removes the containers and leftovers that match `filters`.
 pub(crate) fn remove(filters: &[&str]) -> anyhow::Result<()> {
     for filter in filters {
         for (list, remove) in [
@@ -163,7 +164,7 @@ pub(crate) fn remove(filters: &[&str]) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A request to the Engine, and its answer.
+/// Sends a request to the Engine and returns the response.
 async fn engine(method: &str, path: &str, body: &Value) -> anyhow::Result<Value> {
     let stream = TokioIo::new(UnixStream::connect(SOCKET).await?);
     let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await?;
@@ -193,7 +194,8 @@ async fn engine(method: &str, path: &str, body: &Value) -> anyhow::Result<Value>
     })
 }
 
-/// A sandbox and a container in its network, made and started by the Engine's own calls.
+/// Creates and starts a sandbox and a container that shares its network, by calling the Engine
+/// directly.
 async fn pair() -> anyhow::Result<()> {
     let mut sandbox = None;
     for _ in 0..2 {
@@ -229,8 +231,8 @@ fn is_ready(pod: &Value) -> bool {
         .any(|condition| condition["type"] == "Ready" && condition["status"] == "True")
 }
 
-/// Waits until `count` pods with this name prefix are Ready; gives the last of them. A watch costs
-/// the machine nothing while it waits.
+/// Waits until `count` pods with this name prefix are Ready, and returns the last one. It uses a
+/// watch because polling would load the machine.
 pub(crate) async fn ready(pods: &mut Watch, name: &str, count: usize) -> anyhow::Result<Value> {
     let mut done = BTreeSet::new();
     let mut last = Value::Null;
@@ -257,8 +259,8 @@ pub(crate) async fn ready(pods: &mut Watch, name: &str, count: usize) -> anyhow:
     Ok(last)
 }
 
-/// One pod after the other, each after the same calls of the Engine without a node. The Engine's
-/// share of a start is the time with an open request from the node.
+/// Starts pods one at a time, each after making the same Engine calls without a node. The Engine's
+/// share of a start is the time during which the node has a request in flight.
 async fn starts(report: &mut Report, api: &Api, relay: &Relay) -> anyhow::Result<()> {
     let mut ours = Vec::new();
     let mut added = Vec::new();
@@ -283,7 +285,7 @@ async fn starts(report: &mut Report, api: &Api, relay: &Relay) -> anyhow::Result
         ready(&mut pods, &name, 1).await?;
         let took = began.elapsed();
         let (busy, requests) = relay.take_busy_time();
-        // The first makes the sandbox's image and the network.
+        // Skip the first round, which creates the sandbox image and the network.
         if round > 0 {
             own.push(engine);
             ours.push(took);
@@ -318,7 +320,7 @@ async fn starts(report: &mut Report, api: &Api, relay: &Relay) -> anyhow::Result
     Ok(())
 }
 
-/// A hundred pods at once, and two hundred `docker run` at once.
+/// Compares 100 concurrent pod starts with 200 concurrent `docker run` commands.
 async fn many(report: &mut Report, api: &Api) -> anyhow::Result<()> {
     let mut client = api.connect().await?;
     let mut pods = api.watch(NAMESPACE, None).await?;

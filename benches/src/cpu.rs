@@ -14,9 +14,9 @@ use crate::objects::{PODS, count, post, send, until_gone};
 use crate::report::CpuTime;
 use crate::{Report, Target};
 
-/// How long a loop is watched.
+/// How long a busy loop is measured.
 const WATCHED: Duration = Duration::from_secs(10);
-/// How long it runs before.
+/// How long a busy loop runs before it is measured.
 const WARM_UP: Duration = Duration::from_secs(1);
 const PATIENCE: Duration = Duration::from_mins(1);
 const IMAGE: &str = "example.com/spin:1";
@@ -27,7 +27,7 @@ const COUNTS_IMAGE: &str = "example.com/counts:1";
 const COUNTS: &str = r#"(module (memory (export "memory") 1) (func (export "_start") (local $done i32)
   (loop $again
     (br_if $again (i32.lt_u (local.tee $done (i32.add (local.get $done) (i32.const 1))) (i32.const 200000000))))))"#;
-/// The loops for each core that compete with that work.
+/// The number of busy loops per core that compete with that work.
 const RIVALS_EACH: usize = 3;
 /// The limits, in thousandths of a core. The bench measures the small one in time, and the others
 /// as a share.
@@ -36,7 +36,8 @@ const LIMITS: [u32; 4] = [100, 300, 500, 900];
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const READS: usize = 5_000;
 
-/// A busy loop limited to half a core, over ten seconds: the time of the whole process.
+/// Measures the CPU time of the whole process while a busy loop limited to half a core runs for ten
+/// seconds.
 pub async fn measure(report: &mut Report) -> anyhow::Result<()> {
     let cluster = Cluster::builder()
         .image(IMAGE, SPIN.as_bytes())
@@ -53,9 +54,8 @@ pub async fn measure(report: &mut Report) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Busy loops with limits from small to nearly a core, one after the other: the time of the threads
-/// that run guests. Then the answers of the API while as many loops as there are cores have no
-/// limit at all.
+/// Measures the CPU time of the guest threads for busy loops with limits from small to nearly a
+/// core. Then measures API latency while one unlimited loop runs per core.
 pub(crate) async fn limits(report: &mut Report) -> anyhow::Result<()> {
     let address = ([127, 0, 0, 1], 0).into();
     let cluster = Cluster::builder()
@@ -89,7 +89,7 @@ pub(crate) async fn limits(report: &mut Report) -> anyhow::Result<()> {
     requests(report).await
 }
 
-/// The cost of a node whose guests have ended. Its ticker should sleep.
+/// Measures the cost of a node whose guests have exited. Its ticker should be asleep.
 async fn idle(report: &mut Report) -> anyhow::Result<()> {
     tokio::time::sleep(WARM_UP).await;
     let cpu = CpuTime::of_all()?;
@@ -125,7 +125,7 @@ async fn requests(report: &mut Report) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The time from the creation of a pod that counts until it has succeeded.
+/// Returns the time from creating a counting pod until it has succeeded.
 async fn work(cluster: &Cluster, name: &str, resources: &Value) -> anyhow::Result<Duration> {
     let mut pod = pod(name, resources);
     pod["spec"]["containers"][0]["image"] = json!(COUNTS_IMAGE);
@@ -143,7 +143,7 @@ async fn work(cluster: &Cluster, name: &str, resources: &Value) -> anyhow::Resul
     Ok(started.elapsed())
 }
 
-/// How far a share of a core is from a limit, in hundredths of the limit.
+/// Returns how far CPU usage is from a limit, as a percentage of the limit.
 fn off(used: f64, limit: u32) -> f64 {
     let limit = f64::from(limit) / 1e3;
     (used - limit).abs() / limit * 100.0
@@ -164,8 +164,8 @@ async fn spin(cluster: &Cluster, name: &str, resources: &Value) -> anyhow::Resul
         .await?)
 }
 
-/// The share of a core that a loop has with this limit, by a clock of processor time, and the share
-/// of the threads that do not spin.
+/// Returns the fraction of a core that a loop uses under this limit, according to a CPU clock, and
+/// the fraction that the non-spinning threads use.
 async fn used(
     cluster: &Cluster,
     limit: u32,
@@ -194,8 +194,8 @@ async fn used(
     Ok((used, beside))
 }
 
-/// A small object, read again and again over one connection by another process: while nothing runs,
-/// and while every core spins.
+/// Has another process read a small object repeatedly over one connection, first on an idle node
+/// and then with every core busy.
 async fn answers(report: &mut Report, cluster: &Cluster) -> anyhow::Result<()> {
     let object = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "small"}, "data": {"a": "b"}});
     send(cluster, post(CONFIG_MAPS, object)).await?;

@@ -1,4 +1,4 @@
-//! Custom resources: the processor time of requests under CEL rules, and a thousand definitions.
+//! Custom resources: the CPU time of requests validated by CEL rules, and the cost of 1,000 CRDs.
 
 use std::time::{Duration, Instant};
 
@@ -20,7 +20,7 @@ const COUNT: usize = 1_000;
 const GROUPS: usize = 100;
 const PATIENCE: Duration = Duration::from_mins(2);
 
-/// Both measurements, on clusters in memory. The definitions come first, while the allocator has no
+/// Runs both measurements on in-memory clusters. The CRDs come first, while the allocator has no
 /// freed memory to reuse.
 pub async fn measure(report: &mut Report) -> anyhow::Result<()> {
     many(report).await?;
@@ -47,7 +47,7 @@ fn fields(count: usize, value: impl Fn(usize) -> Value) -> Value {
         .collect()
 }
 
-/// A request with its body in bytes, as it comes from a socket.
+/// Builds a request with a serialized body, as if it came from a socket.
 fn request(method: Method, path: &str, body: &Value) -> Request {
     Request {
         body: Body::Bytes(body.to_string().into()),
@@ -144,7 +144,7 @@ async fn many(report: &mut Report) -> anyhow::Result<()> {
     let properties = fields(90, |_| json!({"type": "string", "description": about}));
     let spec = json!({"type": "object", "properties": properties, "x-kubernetes-validations": [{"rule": "has(self.field0)"}]});
     let cluster = Cluster::builder().nodes(0).start().await?;
-    // The built-in documents are made once, for the first client.
+    // The built-in documents are generated once, on the first request.
     send(&cluster, get("/openapi/v3")).await?;
     let before = resident()?;
     let started = Instant::now();

@@ -1,4 +1,4 @@
-//! Much or little is deleted.
+//! The speed of large and small deletions.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use crate::{Report, Target};
 
 const COUNT: usize = 5_000;
 const RUNS: usize = 7;
-/// Enough for all of the pods, at 110 a node.
+/// Enough nodes for all pods, at 110 pods per node.
 const NODES: usize = 50;
 const NAMESPACES: &str = "/api/v1/namespaces";
 
@@ -63,7 +63,7 @@ pub async fn measure(report: &mut Report) -> anyhow::Result<()> {
             0,
         )
         .await?;
-        // The Events of their start are written behind them.
+        // Let the Events about the pods' start be written first.
         tokio::time::sleep(Duration::from_secs(2)).await;
         let time = deleted(&cluster, grace).await?;
         report.time(what, time, target);

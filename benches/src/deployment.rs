@@ -1,4 +1,4 @@
-//! How fast a Deployment has its pods.
+//! How quickly a Deployment's pods become Ready.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -15,8 +15,8 @@ const RUNS: usize = 7;
 const WAIT: Duration = Duration::from_mins(1);
 const IMAGE: &str = "example.com/hello:1";
 
-/// Four replicas to Ready, on a fake node and as WebAssembly that is compiled already; a thousand
-/// pods with fsync. The guest is built in `target`.
+/// Measures four replicas on a fake node and as precompiled WebAssembly, then 1,000 pods with
+/// fsync. The guest is built in `target`.
 pub async fn measure(report: &mut Report, target: &Path) -> anyhow::Result<()> {
     let cluster = Cluster::builder().nodes(0).fake_nodes(1).start().await?;
     report.time(

@@ -16,10 +16,10 @@ use crate::report::median;
 use crate::{Report, Target, containers, wasm};
 
 const JOBS: &str = "/apis/batch/v1/namespaces/default/jobs";
-/// The Jobs that are timed, one after the other.
+/// The number of Jobs that are timed in sequence.
 const RUNS: usize = 20;
 const PATIENCE: Duration = Duration::from_mins(5);
-/// The time that allocators get to return the memory of a start.
+/// How long allocators get to release the memory used during startup.
 const MEMORY_RELEASE: Duration = Duration::from_secs(5);
 
 /// One side of the comparison.
@@ -28,7 +28,8 @@ struct Side {
     /// A container that exits at once, and one that sleeps.
     ends: Value,
     sleeps: Value,
-    /// The Jobs that run together for the memory: enough to stand out from the noise.
+    /// The number of concurrent Jobs for the memory measurement: enough to stand out from the
+    /// noise.
     together: usize,
     /// The bytes that the runtime uses outside the member's process.
     outside: fn() -> anyhow::Result<u64>,
@@ -154,8 +155,8 @@ async fn until(jobs: &mut Watch, name: &str, is_reached: fn(&Value) -> bool) -> 
     }
 }
 
-/// The proportional set size, in bytes, of the Engine's daemons and shims and of their children.
-/// The kernel's memory is not in it.
+/// Returns the proportional set size, in bytes, of the Engine's daemons, its shims and their
+/// children. Kernel memory is not included.
 fn engine_memory() -> anyhow::Result<u64> {
     let field = |pid: &str, file: &str, name: &str| {
         let text = std::fs::read_to_string(format!("/proc/{pid}/{file}")).ok()?;

@@ -30,9 +30,9 @@ const EXAMPLES: [(&str, Target); 8] = [
     ("rust-wasip1", Target::None),
     ("rust-net", Target::None),
 ];
-/// Idle threads end after ten seconds, and the allocator gives their memory back then.
+/// Idle threads exit after ten seconds, and the allocator then releases their memory.
 const MEMORY_RELEASE: Duration = Duration::from_secs(12);
-/// The pods over which the memory of one is averaged.
+/// The number of pods over which memory use is averaged.
 const IDLE_PODS: u32 = 20;
 const MIB: f64 = 1_048_576.0;
 
@@ -70,7 +70,7 @@ pub async fn measure(report: &mut Report, wanted: impl Fn(&str) -> bool) -> anyh
     Ok(())
 }
 
-/// `None`: wasmtime is not on the path, or the program printed nothing.
+/// Returns `None` if wasmtime is not on the `PATH` or the program printed nothing.
 fn in_wasmtime(file: &Path) -> Option<Duration> {
     let started = Instant::now();
     let mut command = Command::new("wasmtime");
@@ -88,8 +88,8 @@ fn in_wasmtime(file: &Path) -> Option<Duration> {
 }
 
 impl Node {
-    /// Creates a pod and waits for its first line. False: the memory limit, in bytes, did not
-    /// suffice for it.
+    /// Creates a pod and waits for its first line of output. Returns `false` if the memory limit,
+    /// in bytes, was too low.
     async fn starts(&self, name: &str, limit: u64) -> anyhow::Result<bool> {
         let resources =
             json!({"limits": {"memory": limit.to_string()}, "requests": {"memory": "1"}});

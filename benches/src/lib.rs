@@ -1,7 +1,7 @@
 //! Coracle's benches: a cluster's performance, against the project's targets.
 //!
-//! Each module measures one thing and tells the [`Report`], which prints it with its target.
-//! `cluster.rs` runs them.
+//! Each module measures one thing and passes the result to the [`Report`], which prints it with its
+//! target. `cluster.rs` runs them.
 
 pub mod access;
 pub mod calls;

@@ -17,7 +17,7 @@ const RUNS: usize = 15;
 const JSON: &str = "application/json";
 pub(crate) const TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io,application/json";
 
-/// As JSON, as a Table, and with a label selector that selects nothing.
+/// Lists pods as JSON, as a Table, and with a label selector that matches nothing.
 pub async fn measure(report: &mut Report) -> anyhow::Result<()> {
     let cluster = Cluster::builder()
         .nodes(0)
@@ -73,7 +73,7 @@ async fn list(cluster: &Cluster, request: Request) -> anyhow::Result<(Duration, 
     Ok((median(times), size))
 }
 
-/// A list as another program gets it, with the server's processor time for one.
+/// Measures a list from an external client, including the server's CPU time per list.
 fn outside(
     cluster: &Cluster,
     report: &mut Report,

@@ -1,4 +1,4 @@
-//! Clients that write, each over a connection of its own, and how long they waited.
+//! A write load generator that records latencies. Each client has its own connection.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -16,18 +16,18 @@ use tokio::net::TcpStream;
 
 use crate::client::{self, Order, Version, Work};
 
-/// How many bytes a value has.
+/// The size of a value, in bytes.
 const VALUE: usize = 1 << 10;
 /// How long a single request may take.
 const PATIENCE: Duration = Duration::from_mins(1);
-/// How often, and how far apart, a write is tried without a leader.
+/// The number of attempts for a write while there is no leader, and the delay between them.
 const TRIES: u32 = 1000;
 const RETRY: Duration = Duration::from_millis(5);
 
 /// The rate and latencies of writes.
 #[derive(Clone, Debug)]
 pub(crate) struct Measured {
-    /// Writes a second.
+    /// Writes per second.
     pub(crate) rate: f64,
     times: Vec<Duration>,
 }
@@ -38,7 +38,7 @@ impl Measured {
         Self { rate, times }
     }
 
-    /// The time within which this share of all was answered.
+    /// Returns the latency within which this fraction of the requests completed.
     pub(crate) fn quantile(&self, share: f64) -> Duration {
         let at = (self.times.len() as f64 * share).ceil() as usize;
         self.times
@@ -50,10 +50,8 @@ impl Measured {
 
 /// A target of writes.
 pub(crate) trait Load: Clone + Send + Sync + 'static {
-    /// A connection to it.
     type Connection: Writes;
 
-    /// Opens one.
     fn open(&self) -> impl Future<Output = anyhow::Result<Self::Connection>> + Send;
 }
 
@@ -111,7 +109,6 @@ pub(crate) struct Api {
     pub(crate) ca_certificate: String,
 }
 
-/// A connection to it.
 pub(crate) struct ApiConnection {
     order: Arc<Order>,
     sender: http1::SendRequest<Full<Bytes>>,
@@ -124,7 +121,7 @@ impl Api {
             token,
             ca_certificate,
         } = self.clone();
-        // Only the address and the credentials of an order are looked at here.
+        // Only the address and the credentials matter here.
         let reads = client::Reads {
             version: Version::Http1,
             times: 0,
@@ -143,7 +140,7 @@ impl Api {
         Ok(ApiConnection { order, sender })
     }
 
-    /// A request with a body of JSON, and its answer.
+    /// Sends a request with a JSON body and returns the response.
     pub(crate) async fn json(
         &self,
         method: &str,
@@ -155,7 +152,7 @@ impl Api {
         )?)
     }
 
-    /// The same where the answer may be anything.
+    /// Like `json`, but the response does not have to be JSON.
     pub(crate) async fn bytes(
         &self,
         method: &str,
@@ -189,16 +186,15 @@ impl Api {
     }
 }
 
-/// A watch.
 pub(crate) struct Watch {
     _connection: ApiConnection,
     body: Incoming,
-    /// The received bytes of events not yet returned.
+    /// Received bytes that have not been returned as events yet.
     read: BytesMut,
 }
 
 impl Watch {
-    /// The object of the next event, as it is from then on.
+    /// Returns the object of the next event.
     pub(crate) async fn next(&mut self) -> anyhow::Result<Value> {
         loop {
             if let Some(end) = self.read.iter().position(|byte| *byte == b'\n') {
@@ -212,7 +208,7 @@ impl Watch {
 }
 
 impl ApiConnection {
-    /// A request with a body of JSON; its answer must be a success.
+    /// Sends a request with a JSON body, and fails unless the response is a success.
     pub(crate) async fn bytes(
         &mut self,
         method: &str,
@@ -322,7 +318,7 @@ impl Load for Etcd {
     }
 }
 
-/// A connection to it, which speaks gRPC.
+/// A gRPC connection to an etcd member.
 pub(crate) struct EtcdConnection {
     address: SocketAddr,
     sender: http2::SendRequest<Full<Bytes>>,
@@ -357,7 +353,7 @@ impl Writes for EtcdConnection {
     }
 }
 
-/// A number as protobuf writes it.
+/// Appends a length as a protobuf varint.
 fn put_length(out: &mut BytesMut, mut length: usize) {
     while length >= 0x80 {
         out.put_u8((length & 0x7f) as u8 | 0x80);

@@ -16,13 +16,13 @@ use crate::load::{Api, Load, Measured};
 use crate::report::{process_cpu, process_memory};
 use crate::{Report, Target};
 
-/// The argument that makes the bench's program a member.
+/// The argument that runs the bench binary as a member.
 pub const ARGUMENT: &str = "member";
 
 const OBJECTS: usize = 100_000;
 const KILLS: usize = 100;
 const IDLE: Duration = Duration::from_mins(1);
-/// How long anything is waited for.
+/// The timeout for every wait.
 const PATIENCE: Duration = Duration::from_mins(2);
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 
@@ -32,7 +32,7 @@ struct Order {
     name: String,
     directory: PathBuf,
     listen: SocketAddr,
-    /// Where the cluster is that it joins, and the token.
+    /// The address of the cluster to join, and the join token.
     join: Option<(String, String)>,
     extras: Extras,
 }
@@ -40,26 +40,26 @@ struct Order {
 /// A member's services besides the API.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 pub(crate) struct Extras {
-    /// It opens node ports on the loopback.
+    /// Whether to open node ports on the loopback interface.
     pub(crate) node_ports: bool,
-    /// Where it serves DNS.
+    /// The address on which to serve DNS.
     pub(crate) dns: Option<SocketAddr>,
-    /// Where it serves Ingresses over HTTP.
+    /// The address on which to serve Ingresses over HTTP.
     pub(crate) ingress: Option<SocketAddr>,
-    /// It has a node that runs containers on this Engine.
+    /// Adds a node that runs containers on the Engine at this socket.
     pub(crate) docker: Option<PathBuf>,
-    /// It has a node that runs WebAssembly.
+    /// Adds a node that runs WebAssembly.
     pub(crate) wasm: Option<WasmNode>,
-    /// It has this many fake nodes, and keeps its state in memory.
+    /// Adds this many fake nodes, and keeps the state in memory.
     pub(crate) fake_nodes: Option<usize>,
 }
 
 /// A node that runs WebAssembly.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub(crate) struct WasmNode {
-    /// The most pods.
+    /// The maximum number of pods.
     pub(crate) pods: u32,
-    /// Its images: names, and the files that they are read from.
+    /// The name and source file of each image.
     pub(crate) images: Vec<(String, PathBuf)>,
 }
 
@@ -71,8 +71,8 @@ struct Started {
     ca_certificate: String,
 }
 
-/// The member's program: its order on standard input, one line when it runs, and then nothing until
-/// it is killed.
+/// The member's entry point. Reads its configuration from stdin, prints one line once it is
+/// running, and runs until it is killed.
 #[expect(
     clippy::print_stdout,
     reason = "its answer to the process that started it"
@@ -168,7 +168,7 @@ impl Member {
         )
     }
 
-    /// The same, by a command that starts the bench's program.
+    /// Starts a member with a custom command that runs the bench binary.
     pub(crate) fn start_by(
         mut program: Command,
         directory: &Path,
@@ -215,7 +215,7 @@ impl Member {
         let _ = self.child.wait();
     }
 
-    /// Starts it again; it has caught up when this returns.
+    /// Restarts the member and waits until it has caught up.
     pub(crate) fn start_again(&mut self) -> anyhow::Result<()> {
         *self = Self::start(
             &self.directory.clone(),
@@ -226,12 +226,12 @@ impl Member {
         Ok(())
     }
 
-    /// The processor time that it has used.
+    /// Returns the CPU time that the member has used.
     pub(crate) fn cpu(&self) -> anyhow::Result<Duration> {
         process_cpu(self.child.id())
     }
 
-    /// Bytes of it that are in memory.
+    /// Returns the member's resident memory, in bytes.
     pub(crate) fn resident(&self) -> anyhow::Result<u64> {
         process_memory(self.child.id())
     }
@@ -382,7 +382,7 @@ pub(crate) async fn three(directory: &Path, extras: &[Extras; 3]) -> anyhow::Res
     }
 }
 
-/// A cluster of several processes: the first one's, and those that join it.
+/// Starts one member per process, and joins them all to the first.
 pub(crate) async fn joined(directory: &Path, extras: &[Extras]) -> anyhow::Result<Vec<Member>> {
     let mut members: Vec<Member> = Vec::new();
     let mut door = None;
@@ -401,7 +401,7 @@ pub(crate) async fn joined(directory: &Path, extras: &[Extras]) -> anyhow::Resul
     Ok(members)
 }
 
-/// The place of the leader among the members that run.
+/// Returns the index of the leader among the running members.
 pub(crate) async fn leader(members: &[Member]) -> anyhow::Result<usize> {
     let deadline = Instant::now() + PATIENCE;
     while Instant::now() < deadline {
@@ -429,7 +429,7 @@ pub(crate) async fn leader(members: &[Member]) -> anyhow::Result<usize> {
     bail!("nobody leads")
 }
 
-/// A minute without anything to do.
+/// Measures one idle minute.
 async fn idle(report: &mut Report, members: &[Member]) -> anyhow::Result<()> {
     tokio::time::sleep(Duration::from_secs(5)).await;
     let used = |member: &Member| -> anyhow::Result<(f64, u64)> {
@@ -471,7 +471,7 @@ async fn idle(report: &mut Report, members: &[Member]) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A follower that was down for many writes.
+/// Measures how fast a follower catches up after missing many writes.
 async fn catch_up(report: &mut Report, members: &mut [Member]) -> anyhow::Result<()> {
     let leader = leader(members).await?;
     let behind = (leader + 1) % members.len();
@@ -495,7 +495,7 @@ async fn catch_up(report: &mut Report, members: &mut [Member]) -> anyhow::Result
     Ok(())
 }
 
-/// From the leader's end to the next write that is answered, again and again.
+/// Repeatedly measures the time from killing the leader to the next successful write.
 async fn failover(report: &mut Report, members: &mut [Member]) -> anyhow::Result<()> {
     let mut times = Vec::new();
     for kill in 0..KILLS {
@@ -528,7 +528,7 @@ async fn failover(report: &mut Report, members: &mut [Member]) -> anyhow::Result
     Ok(())
 }
 
-/// Kills the leader and starts it again. Returns the time from its end to the next answered write.
+/// Kills and restarts the leader. Returns the time from the kill to the next successful write.
 pub(crate) async fn kill_leader(members: &mut [Member], kill: usize) -> anyhow::Result<Duration> {
     let lost = leader(members).await?;
     let asked = (lost + 1) % members.len();

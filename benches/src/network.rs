@@ -29,8 +29,8 @@ pub const PARTS: [&str; 3] = ["network-proxy", "network-dns", "network-services"
 const NODE_PORT: u16 = 30_080;
 const CONNECTIONS: usize = 32;
 const REQUESTS: usize = 40_000;
-/// The number of single-request connections: all rounds and ways together take fewer ports than a
-/// machine has.
+/// The number of single-request connections. It is low enough that all rounds and routes together
+/// do not exhaust the machine's ports.
 const SHORT: usize = 1_500;
 /// The routes alternate for this many rounds, so that other load affects them alike.
 const ROUNDS: usize = 3;
@@ -38,7 +38,7 @@ const SERVICES: usize = 1_000;
 const ENDPOINTS: usize = 10;
 const CHANGES: usize = 50;
 const QUESTIONS: usize = 400_000;
-/// Questions at a steady rate, and that rate a second. An id names each.
+/// The number of paced queries, and their rate per second. Each query has a unique ID.
 const PACED: usize = u16::MAX as usize;
 const PACED_RATE: f64 = 10_000.0;
 const PATIENCE: Duration = Duration::from_mins(1);
@@ -72,9 +72,10 @@ pub async fn measure(report: &mut Report, wanted: impl Fn(&str) -> bool) -> anyh
     Ok(())
 }
 
-/// An address of this machine that is not its loopback: endpoints may not be on that.
+/// Returns a non-loopback address of this machine, because endpoints may not use loopback
+/// addresses.
 pub(crate) fn own_address() -> anyhow::Result<IpAddr> {
-    // Nothing is sent: the system only says which address it would send from.
+    // No packet is sent. Connecting only makes the OS choose a source address.
     let socket = UdpSocket::bind("0.0.0.0:0")?;
     socket
         .connect("192.0.2.1:9")
@@ -82,12 +83,12 @@ pub(crate) fn own_address() -> anyhow::Result<IpAddr> {
     Ok(socket.local_addr()?.ip())
 }
 
-/// A server that answers every request with the same few bytes.
+/// Starts a server that returns the same short response to every request.
 async fn backend() -> anyhow::Result<SocketAddr> {
     backend_with(None).await
 }
 
-/// The same with HTTP/1.1 and HTTP/2 over TLS, if there is an acceptor.
+/// Like `backend`, but serves HTTP/1.1 and HTTP/2 over TLS if given an acceptor.
 pub(crate) async fn backend_with(
     tls: Option<tokio_rustls::TlsAcceptor>,
 ) -> anyhow::Result<SocketAddr> {
@@ -123,7 +124,7 @@ pub(crate) async fn backend_with(
     Ok(address)
 }
 
-/// A Service of given ports whose endpoints are these addresses.
+/// Creates a Service with the given ports and endpoint addresses.
 pub(crate) async fn serve_at(
     api: &Api,
     name: &str,
@@ -149,7 +150,7 @@ pub(crate) async fn serve_at(
     Ok(())
 }
 
-/// An endpoint for each address, as slices have them.
+/// Returns one EndpointSlice endpoint per address.
 fn endpoints(addresses: &[String]) -> Value {
     addresses
         .iter()
@@ -157,7 +158,7 @@ fn endpoints(addresses: &[String]) -> Value {
         .collect()
 }
 
-/// A peer that is gone with the value.
+/// A proxy process, which is killed on drop.
 pub(crate) struct Proxy(Child);
 
 impl Drop for Proxy {
@@ -167,8 +168,8 @@ impl Drop for Proxy {
     }
 }
 
-/// HAProxy in TCP mode, from a free address to this one, with more that its file says of the first
-/// and of the second.
+/// Starts HAProxy in TCP mode, forwarding from a free address to the given one. Takes extra
+/// configuration for each of the two sides.
 pub(crate) fn haproxy(
     file: &Path,
     to: SocketAddr,
@@ -244,7 +245,7 @@ async fn proxy(report: &mut Report, api: &Api, directory: &Path) -> anyhow::Resu
     Ok(())
 }
 
-/// The one of some measurements whose rate is in the middle.
+/// Returns the measurement with the median rate.
 pub(crate) fn middle(mut measured: Vec<Measured>) -> Measured {
     measured.sort_by(|a, b| a.rate.total_cmp(&b.rate));
     measured.swap_remove(measured.len() / 2)
@@ -323,20 +324,21 @@ pub(crate) async fn requests_to(
     ))
 }
 
-/// A question for the addresses of a name, without its id.
+/// Builds a DNS query for a name's addresses, leaving the ID at zero.
 fn question(name: &str) -> Vec<u8> {
-    // Recursion is wanted, and there is one question.
+    // Header: recursion desired, one question.
     let mut packet = vec![0, 0, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
     for label in name.split('.') {
         packet.push(label.len() as u8);
         packet.extend_from_slice(label.as_bytes());
     }
-    // The end of the name; an address of the Internet.
+    // The root label, then type A and class IN.
     packet.extend_from_slice(&[0, 0, 1, 0, 1]);
     packet
 }
 
-/// The last byte of each address that an answer has. A name in it is a pointer to the question's.
+/// Returns the last byte of each address in a DNS response. Assumes that each record's name is a
+/// pointer to the question.
 fn last_bytes(packet: &[u8], question: usize) -> Option<Vec<u8>> {
     let count = usize::from(u16::from_be_bytes([*packet.get(6)?, *packet.get(7)?]));
     (0..count)
@@ -419,7 +421,8 @@ fn dns_rate(report: &mut Report, member: &Member, dns: SocketAddr) -> anyhow::Re
     Ok(())
 }
 
-/// The latencies at a steady rate, from each query's due time. So a late send counts as waiting.
+/// Measures latencies at a steady rate. Each starts when the query is due, so a late send counts as
+/// waiting time.
 fn paced(dns: SocketAddr) -> anyhow::Result<Vec<Duration>> {
     let socket = UdpSocket::bind("127.0.0.1:0")?;
     socket.connect(dns)?;
@@ -457,8 +460,8 @@ fn paced(dns: SocketAddr) -> anyhow::Result<Vec<Duration>> {
     Ok(times)
 }
 
-/// A thousand services with ten endpoints each on three members: how long a change of endpoints
-/// takes to every one of them.
+/// Measures how long an endpoint change takes to reach all three members, with 1,000 Services of
+/// ten endpoints each.
 async fn services(report: &mut Report, directory: &Path) -> anyhow::Result<()> {
     let dns = [free_address()?, free_address()?, free_address()?];
     let extras = dns.map(|dns| Extras {
@@ -533,7 +536,7 @@ async fn services(report: &mut Report, directory: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Waits until a member's DNS names the new endpoints.
+/// Waits until a member's DNS returns the new endpoints.
 fn sees_change(dns: SocketAddr, packet: &[u8]) -> anyhow::Result<()> {
     let socket = UdpSocket::bind("127.0.0.1:0")?;
     socket.connect(dns)?;

@@ -8,9 +8,9 @@ use coracle::api::{Method, Request, Response, UserInfo};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use serde_json::{Value, json};
 
-/// How many requests are on their way at one time.
+/// The number of requests in flight.
 const CONCURRENCY: usize = 256;
-/// How long anything is waited for.
+/// The timeout for every wait.
 const WAIT: Duration = Duration::from_mins(2);
 
 pub(crate) const PODS: &str = "/api/v1/namespaces/default/pods";
@@ -32,7 +32,7 @@ pub(crate) fn post(path: &str, object: Value) -> Request {
     Request::new(Method::Post, path, UserInfo::default()).json(object)
 }
 
-/// A pod of about two and a half kilobytes once it is stored, as pods of a Deployment are.
+/// Returns a pod that takes about 2.5 kB when stored, like a typical pod of a Deployment.
 pub(crate) fn pod(number: usize, spec: &Value) -> Value {
     let mut pod = json!({
         "apiVersion": "v1", "kind": "Pod",
@@ -82,8 +82,8 @@ pub(crate) fn deployment(name: &str, image: &str, replicas: usize) -> Value {
     })
 }
 
-/// How many objects a collection has, without reading them all. With a selector the server does not
-/// count beyond a page: then it is whether there is any, 0 or 1.
+/// Counts the objects in a collection without reading them all. With a selector, the server does
+/// not count beyond one page, so the result is only 0 or 1.
 pub(crate) async fn count(
     cluster: &Cluster,
     path: &str,
@@ -98,7 +98,7 @@ pub(crate) async fn count(
     Ok(items + list["metadata"]["remainingItemCount"].as_u64().unwrap_or(0) as usize)
 }
 
-/// Asks again until a collection has the wanted number of objects.
+/// Polls until a collection has the wanted number of objects.
 pub(crate) async fn until_count(
     cluster: &Cluster,
     path: &str,
@@ -119,7 +119,7 @@ pub(crate) async fn until_count(
     }
 }
 
-/// Asks again until an object is gone.
+/// Polls until an object is deleted.
 pub(crate) async fn until_gone(cluster: &Cluster, path: &str) -> anyhow::Result<()> {
     let started = Instant::now();
     while cluster.request(get(path)).await.status != 404 {

@@ -1,5 +1,5 @@
-//! A given binary of `coracle` as a cluster of one member, so that two versions can be compared. It
-//! needs kubectl.
+//! Runs a given `coracle` binary as a single-member cluster, so that two versions can be compared.
+//! It needs kubectl.
 
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
@@ -35,7 +35,7 @@ pub(crate) fn output(command: &mut Command) -> anyhow::Result<String> {
     Ok(String::from_utf8(ran.stdout)?)
 }
 
-/// A process that ends with this value.
+/// A process that is killed on drop.
 pub(crate) struct Process(pub(crate) Child);
 
 impl Drop for Process {
@@ -66,12 +66,12 @@ fn command(program: &Path, dir: &Path) -> Command {
     command
 }
 
-/// The running cluster. It is killed with this value.
+/// The running cluster, which is killed on drop.
 pub(crate) struct Node {
     process: Process,
     program: PathBuf,
     pub(crate) api: Api,
-    /// The home folder, with the data directory `data`.
+    /// The home directory, which contains the data directory `data`.
     pub(crate) dir: PathBuf,
 }
 
@@ -150,7 +150,7 @@ impl Node {
         self.process.0.id()
     }
 
-    /// Waits for half a second in which the process uses no tick of the processor.
+    /// Waits until the process has used no CPU tick for half a second.
     pub(crate) async fn until_idle(&self) -> anyhow::Result<()> {
         until("the node is idle", async || {
             let before = process_cpu(self.pid()).ok()?;
@@ -160,7 +160,7 @@ impl Node {
         .await
     }
 
-    /// The binary, as a client of this cluster.
+    /// Returns a command that runs the binary as a client of this cluster.
     pub(crate) fn command(&self) -> Command {
         command(&self.program, &self.dir)
     }

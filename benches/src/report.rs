@@ -9,9 +9,7 @@ use anyhow::Context as _;
 /// The target for a figure.
 #[derive(Clone, Copy, Debug)]
 pub enum Target {
-    /// This or less.
     AtMost(f64),
-    /// This or more.
     AtLeast(f64),
     /// The figure has no target.
     None,
@@ -25,7 +23,7 @@ pub struct Report {
 }
 
 impl Report {
-    /// A figure in a unit.
+    /// Prints a figure with its unit.
     #[expect(clippy::print_stdout, reason = "a bench prints its figures")]
     pub fn figure(&mut self, what: &str, value: f64, unit: &str, target: Target) {
         let (wanted, met) = match target {
@@ -43,19 +41,18 @@ impl Report {
         println!("{what:<72} {value:>10.2} {unit:<6} {wanted:<24} {verdict}");
     }
 
-    /// A time in milliseconds.
+    /// Prints a duration in milliseconds.
     pub fn time(&mut self, what: &str, time: Duration, target: Target) {
         self.figure(what, time.as_secs_f64() * 1e3, "ms", target);
     }
 
-    /// The last line.
+    /// Prints the closing summary line.
     #[expect(clippy::print_stdout, reason = "a bench prints its figures")]
     pub fn end(&self) {
         println!("{} of {} targets met", self.met, self.met + self.missed);
     }
 }
 
-/// The middle one of some times.
 pub(crate) fn median(mut times: Vec<Duration>) -> Duration {
     times.sort();
     times.get(times.len() / 2).copied().unwrap_or_default()
@@ -68,7 +65,7 @@ pub(crate) async fn timed<T>(future: impl Future<Output = T>) -> (Duration, T) {
     (started.elapsed(), value)
 }
 
-/// The processor time of this process's threads from some moment on.
+/// A stopwatch for the CPU time of this process's threads.
 pub(crate) struct CpuTime {
     counts: fn(&str) -> bool,
     /// Each thread's CPU time at the start, in nanoseconds.
@@ -98,8 +95,8 @@ impl CpuTime {
         })
     }
 
-    /// The CPU time since the start. It omits threads that have ended, but the measured threads are
-    /// never idle for long.
+    /// Returns the CPU time since the start. Threads that have exited are not counted, but the
+    /// measured threads are never idle for long enough to exit.
     pub(crate) fn used(&self) -> anyhow::Result<Duration> {
         let since =
             |(thread, now): (_, u64)| now - self.before.get(&thread).copied().unwrap_or_default();
@@ -109,13 +106,13 @@ impl CpuTime {
     }
 }
 
-/// Threads by their number, and the nanoseconds that each has run.
+/// Returns each thread's CPU time in nanoseconds, by thread ID.
 fn threads(counts: fn(&str) -> bool) -> anyhow::Result<BTreeMap<OsString, u64>> {
     let mut threads = BTreeMap::new();
     for task in std::fs::read_dir("/proc/self/task")? {
         let task = task?;
         let read = |file: &str| std::fs::read_to_string(task.path().join(file));
-        // A thread that has just ended has neither file.
+        // A thread that has just exited has neither file.
         let (Ok(name), Ok(text)) = (read("comm"), read("schedstat")) else {
             continue;
         };
@@ -134,7 +131,7 @@ fn threads(counts: fn(&str) -> bool) -> anyhow::Result<BTreeMap<OsString, u64>> 
     Ok(threads)
 }
 
-/// The processor time that another process has used.
+/// Returns the CPU time that another process has used.
 pub(crate) fn process_cpu(pid: u32) -> anyhow::Result<Duration> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
     let fields: Vec<&str> = stat

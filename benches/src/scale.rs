@@ -125,7 +125,7 @@ fn run(group: &str, size: Size) -> anyhow::Result<()> {
         }
     });
     let done = runtime.block_on(async { tokio::time::timeout(GROUP_MAX, work).await });
-    // The end of the process frees a large cluster faster than its destructors do.
+    // Exiting the process frees a large cluster faster than its destructors do.
     runtime.shutdown_background();
     report.end();
     done.with_context(|| format!("{group} takes longer than {GROUP_MAX:?}"))?

@@ -1,4 +1,4 @@
-//! Many pods that wait are placed.
+//! How quickly many pending pods are scheduled.
 
 use std::time::Duration;
 
@@ -13,16 +13,17 @@ use crate::{Report, Target};
 
 const NODES: usize = 100;
 const PENDING: usize = 3_000;
-/// The scheduler's longest back-off: after it every pod waits for nothing but a node.
+/// The scheduler's longest backoff. After it, every pod is only waiting for a node.
 pub(crate) const RESTED: Duration = Duration::from_secs(11);
 /// A label with one value on all nodes without agents.
 pub(crate) const SITE: &str = "example.com/site";
 
-/// 3,000 pods select a label that no node has, until all hundred get it; Events and fsync included.
+/// Schedules 3,000 pods that select a label, which is then added to all 100 nodes. The time
+/// includes Events and fsync.
 ///
-/// The first run has nodes without agents and with room for all pods, so it measures only the
-/// scheduler and its writes. The second has fake nodes, which run the pods and refuse more
-/// than 110. A refused pod waits for its back-off, as in Kubernetes.
+/// The first run uses nodes without agents and with room for all pods, so it measures only the
+/// scheduler and its writes. The second uses fake nodes, which run the pods and reject more
+/// than 110. A rejected pod waits for its backoff, as in Kubernetes.
 pub async fn measure(report: &mut Report) -> anyhow::Result<()> {
     let directory = tempfile::tempdir()?;
     let cluster = Cluster::builder()

@@ -9,8 +9,8 @@ use crate::{Report, Target};
 
 const RUNS: usize = 11;
 
-/// In memory: without nodes, with a fake one, and with one that runs WebAssembly; and with a log on
-/// disk.
+/// Starts in-memory clusters with no node, a fake node and a WebAssembly node, and then a cluster
+/// with its log on disk.
 pub async fn measure(report: &mut Report) -> anyhow::Result<()> {
     let alone = starts(|| Cluster::builder().nodes(0)).await?;
     report.time("start in memory, without nodes", alone, Target::AtMost(5.0));

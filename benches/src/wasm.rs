@@ -23,7 +23,7 @@ pub(crate) use density::SLEEPS;
 pub(crate) use port::ENDS;
 pub use serving::{ARGUMENT, main};
 
-/// What can be measured of WebAssembly, each by its own name; `wasm` is all of them.
+/// The parts of this bench; `wasm` selects all.
 pub const PARTS: [&str; 9] = [
     "wasm-start",
     "wasm-short",
@@ -39,7 +39,7 @@ pub const PARTS: [&str; 9] = [
 /// How long a part may take.
 const PART_MAX: Duration = Duration::from_mins(5);
 
-/// Runs the selected parts. The guests that serve are built below `target`.
+/// Runs the selected parts. The HTTP guests are built under `target`.
 pub async fn measure(
     report: &mut Report,
     wanted: impl Fn(&str) -> bool,
@@ -98,7 +98,7 @@ async fn in_time(part: &str, work: impl Future<Output = anyhow::Result<()>>) -> 
         .with_context(|| part.to_owned())
 }
 
-/// The guests that are programs.
+/// The guests that are built from source.
 struct Guests {
     /// The guest for WASI 0.2: an instance for each request.
     hello2: PathBuf,
@@ -108,11 +108,11 @@ struct Guests {
     hostile: [(&'static str, PathBuf); 2],
 }
 
-/// Builds the guests of a workspace, and returns their folder. It needs Rust's target
-/// wasm32-wasip2.
+/// Builds the guests of a workspace and returns their directory. It needs Rust's wasm32-wasip2
+/// target.
 pub(crate) fn built(target: &Path, manifest: &str, kind: &str) -> anyhow::Result<PathBuf> {
     let root = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/.."));
-    // Each workspace has a folder of its own: their dependencies differ.
+    // Each workspace gets its own target directory, because their dependencies differ.
     let target = target.join(manifest.replace('/', "-"));
     let built = Command::new(env!("CARGO"))
         .args([

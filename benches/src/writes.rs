@@ -1,4 +1,4 @@
-//! Writes over TLS, durable before they are answered.
+//! Writes over TLS that are durable before the server responds.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use crate::{Report, Target};
 const CONNECTIONS: usize = 32;
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 
-/// ConfigMaps of a kilobyte, and pods, from 32 connections.
+/// Creates 1 kB ConfigMaps, and pods, over 32 connections.
 pub async fn measure(report: &mut Report) -> anyhow::Result<()> {
     let map = json!({
         "apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "NAME"}, "data": {"value": "x".repeat(900)},

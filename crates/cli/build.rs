@@ -26,6 +26,7 @@ fn main() {
         .windows(RELEASE.len())
         .position(|text| text == RELEASE)
         .expect("the module names its release");
+    // The new marker has the same length, so patching one byte keeps the module valid.
     module[at + RELEASE.len() - 1] = b'2';
     fs::write(out.join("web-v2.wasm"), module).expect("OUT_DIR can be written");
 }

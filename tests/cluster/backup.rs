@@ -1,4 +1,4 @@
-//! A cluster that begins again: from a backup, or from the one survivor that is left.
+//! Rebuilding a cluster from a backup or from its last surviving member.
 
 use std::io;
 use std::path::Path;
@@ -41,7 +41,7 @@ fn without_nodes() -> ClusterBuilder {
     Cluster::builder().nodes(0)
 }
 
-/// A machine of this name that can run [`NOTES`].
+/// Returns a builder for a machine with this name that can run [`NOTES`].
 fn machine(name: &str) -> ClusterBuilder {
     Cluster::builder().name(name).function("notes", serve_notes)
 }
@@ -79,7 +79,7 @@ async fn until_notes_are_served(cluster: &Cluster, born_on: &str) {
     assert_eq!(served.await, born_on);
 }
 
-/// Waits until the cluster serves the old data, and has no node but this one.
+/// Waits until the cluster serves the old data and this is its only node.
 async fn until_taken_over(cluster: &Cluster, node: &str, born_on: &str) {
     until_notes_are_served(cluster, born_on).await;
     at_last("the other nodes are gone", PATIENCE, async || {
@@ -105,7 +105,7 @@ async fn create(cluster: &Cluster, name: &str) {
         .unwrap();
 }
 
-/// The names of ConfigMaps, and the revision of the list.
+/// Returns the names of the ConfigMaps, and the revision of the list.
 async fn maps(cluster: &Cluster) -> (Vec<String>, u64) {
     let list = ask(cluster, MAPS).await.value();
     let name = |item: &serde_json::Value| item["metadata"]["name"].as_str().unwrap().to_owned();
@@ -120,7 +120,7 @@ async fn maps(cluster: &Cluster) -> (Vec<String>, u64) {
     )
 }
 
-/// A client that saw the cluster at a revision is told to list again.
+/// Checks that a client that last saw this revision is told to relist.
 async fn check_expired(cluster: &Cluster, revision: u64) {
     let exactly = Request::new(Method::Get, MAPS, UserInfo::default())
         .query("resourceVersion", revision.to_string())
@@ -190,7 +190,7 @@ async fn a_restored_cluster_has_every_object_and_no_client_sees_time_go_back() {
     check_expired(&cluster, seen).await;
     create(&cluster, "later").await;
 
-    // And once more, from the restored one.
+    // Repeat the cycle, starting from the restored cluster.
     let second = folder.path().join("b.backup");
     cluster.save_backup(&second, None).await.unwrap();
     let node = ask(&cluster, "/api/v1/nodes/new").await.value();

@@ -1,4 +1,4 @@
-//! A host that offers interfaces to its components, and calls their exports.
+//! A host that provides interfaces to its components and calls their exports.
 
 mod calls;
 mod interfaces;
@@ -32,15 +32,15 @@ mod plugin {
     });
 }
 
-/// Longer than anything here takes.
+/// A timeout that nothing here should reach.
 const PATIENCE: Duration = Duration::from_mins(3);
 const HOST: &str = "test:plugin/host@1.0.0";
 
-/// What a test sees of its host's states.
+/// The host state that a test observes.
 struct Seen {
-    /// The states that exist.
+    /// The number of live states.
     alive: AtomicU32,
-    /// The host functions that block, and the signal that frees them.
+    /// The number of blocked host functions, and the signal that releases them.
     blocked: AtomicU32,
     release: OnceLock<()>,
 }
@@ -150,7 +150,8 @@ async fn virtual_cluster(members: u64) -> Cluster {
         .unwrap()
 }
 
-/// A pod of the plugin. `settings` are its annotations without `coracle.dev/call-`.
+/// Returns a pod that runs the plugin. `settings` are its annotations, without the
+/// `coracle.dev/call-` prefix.
 fn pod(name: &str, settings: &[(&str, &str)]) -> Value {
     let annotations: serde_json::Map<_, _> = settings
         .iter()
@@ -162,7 +163,7 @@ fn pod(name: &str, settings: &[(&str, &str)]) -> Value {
     })
 }
 
-/// Applies a pod, and gives a client when it is ready.
+/// Applies a pod, and returns a client once it is ready.
 async fn ready(cluster: &Cluster, pod: Value) -> ComponentClient {
     let target = format!("pod/{}", pod["metadata"]["name"].as_str().unwrap());
     cluster.apply(&pod.to_string()).await.unwrap();
@@ -195,7 +196,7 @@ async fn read(cluster: &Cluster, path: &str) -> Value {
         .value()
 }
 
-/// The status of a pod's container, once `is_so` holds for it.
+/// Waits until `is_so` holds for the status of a pod's container, and returns that status.
 async fn status_when(cluster: &Cluster, pod: &str, is_so: impl Fn(&Value) -> bool) -> Value {
     at_last("the container's status changes", PATIENCE, async || {
         let pod = read(cluster, &format!("namespaces/default/pods/{pod}")).await;

@@ -1,4 +1,4 @@
-//! A damaged, incomplete or mixed-up data directory gives one clear error line, never a cluster
+//! A corrupt, incomplete or mixed-up data directory produces one clear error line, never a cluster
 //! that has lost writes.
 
 use std::fs;
@@ -88,7 +88,7 @@ async fn a_flipped_bit_in_a_key_or_certificate_is_noticed() {
     ] {
         let path = folder.path().join(file);
         let good = fs::read(&path).unwrap();
-        // Behind the comment that a key file begins with.
+        // These positions are past the comment at the start of a key file.
         for position in [good.len() * 3 / 4, good.len() * 4 / 5] {
             let mut bad = good.clone();
             bad[position] ^= 1;
@@ -183,8 +183,8 @@ async fn check_losses_are_refused(
     fs::write(file, good).unwrap();
 }
 
-/// Lengths of a log: empty, without a head, with only its head, inside a record, and at the start
-/// of its last sector.
+/// Returns lengths to truncate a log to: empty, without a header, only the header, inside a record,
+/// and at the start of the last sector.
 fn truncations(log: &Path) -> [usize; 5] {
     let last = fs::read(log)
         .unwrap()
@@ -316,8 +316,8 @@ async fn a_directory_that_cannot_be_written_is_said_to_be_so() {
     assert_eq!(error.kind(), ErrorKind::DataDirectory);
 }
 
-/// Puts a ConfigMap into the log of a stopped cluster as no client can write it: its managed fields
-/// nest deeper than parsers read.
+/// Writes a ConfigMap that no client could create into a stopped cluster's log. Its managed fields
+/// nest deeper than the parsers allow.
 fn write_unreadable(folder: &Path) {
     let directory = DataDirectory::open(folder, None).unwrap();
     let opened = coracle_disk::open(&directory, None).unwrap();
@@ -380,7 +380,7 @@ async fn a_body_that_no_parser_reads_keeps_no_cluster_from_starting() {
         "/api/v1/namespaces/default/configmaps/deep",
         UserInfo::default(),
     );
-    // A start applies the entry, and so does a recovery.
+    // Both a start and a recovery apply the entry.
     for _ in 0..2 {
         let cluster = without_nodes()
             .data_dir(folder.path())
@@ -454,7 +454,7 @@ async fn a_directory_of_another_cluster_cannot_join_and_keeps_its_objects() {
         .join_token(std::time::Duration::from_mins(10))
         .await
         .unwrap();
-    // Only the second round finds a member's file, because the directory has not listened before.
+    // Only the second round finds a member file, because the cluster has not listened before.
     for _ in 0..2 {
         let error = machine(own.path())
             .join(other.address().unwrap().to_string(), &token)

@@ -1,4 +1,4 @@
-//! A cluster as a part of a program: starts, restarts, mistakes.
+//! A cluster embedded in a program: starts, restarts and misconfiguration.
 
 use std::time::{Duration, Instant};
 

@@ -18,7 +18,7 @@ fn three() -> ClusterBuilder {
         .seed(1)
 }
 
-/// The names that a watcher without a back-off sees, and its errors.
+/// Streams the names and errors that a watcher without backoff sees.
 fn watch(client: kube::Client) -> mpsc::UnboundedReceiver<Result<String, String>> {
     let (sender, seen) = mpsc::unbounded_channel();
     let maps = watcher(

@@ -1,4 +1,4 @@
-//! Faults on demand: of the cluster, of one client's requests and watches, and of a controller.
+//! Injected faults: in the cluster, in one client's requests and watches, and in a controller.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -42,7 +42,7 @@ async fn next(contexts: &mut mpsc::UnboundedReceiver<Context>) -> Context {
         .unwrap()
 }
 
-/// Applies a pod whose first container `main` has this image and these further fields.
+/// Applies a pod whose first container, `main`, has this image and these additional fields.
 async fn run(cluster: &Cluster, name: &str, image: &str, mut container: Value, mut spec: Value) {
     container["name"] = json!("main");
     container["image"] = json!(image);

@@ -1,4 +1,4 @@
-//! Strangers that hold connections open and say nothing.
+//! Unauthenticated clients that hold connections open and send nothing.
 
 use std::io::Read as _;
 use std::net::TcpStream;
@@ -19,7 +19,7 @@ async fn who_connects_and_says_nothing_is_sent_away() {
         silent.set_read_timeout(Some(Duration::from_mins(1)))?;
         silent.read(&mut [0; 16])
     });
-    // The end of the connection, or its reset: not the end of our patience.
+    // The server must close or reset the connection before the test times out.
     match ended.await.unwrap() {
         Ok(read) => assert_eq!(read, 0),
         Err(error) => assert_eq!(error.kind(), std::io::ErrorKind::ConnectionReset),

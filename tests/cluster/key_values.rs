@@ -11,7 +11,7 @@ use crate::support::component::component;
 use crate::support::waiting::at_last;
 
 const IMAGE: &str = "example.com/keys:1";
-/// Longer than anything here takes.
+/// A timeout that nothing here should reach.
 const PATIENCE: Duration = Duration::from_mins(2);
 
 async fn three() -> Cluster {
@@ -61,14 +61,14 @@ impl Caller<'_> {
                 "containers": [{"name": "main", "image": IMAGE, "args": args}],
             },
         });
-        // The ServiceAccount of a new namespace is there a moment later.
+        // A new namespace gets its ServiceAccount a moment later.
         at_last("the pod is taken", PATIENCE, async || {
             self.cluster.apply(&pod.to_string()).await.ok()
         })
         .await;
     }
 
-    /// The pod's output after it has ended.
+    /// Returns the pod's output after it has terminated.
     async fn said(&self, name: &str) -> String {
         let path = format!("/api/v1/namespaces/{}/pods/{name}", self.namespace);
         at_last("the pod ends", PATIENCE, async || {

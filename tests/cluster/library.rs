@@ -19,7 +19,7 @@ use crate::support::waiting::at_last;
 
 const SOON: Duration = Duration::from_secs(20);
 
-/// Prints a line and then sleeps for ever.
+/// Prints a line and then sleeps forever.
 const HELLO: &str = r#"(module
   (import "wasi_snapshot_preview1" "fd_write" (func $write (param i32 i32 i32 i32) (result i32)))
   (import "wasi_snapshot_preview1" "poll_oneoff" (func $poll (param i32 i32 i32 i32) (result i32)))
@@ -114,7 +114,7 @@ async fn a_watch_continues_where_the_list_ended() {
     maps.patch("after", &PatchParams::default(), &patch)
         .await
         .unwrap();
-    // Leaving the selection looks like a deletion.
+    // To the watch, an object that stops matching the selector looks deleted.
     let patch = Patch::Merge(json!({"metadata": {"labels": {"app": null}}}));
     maps.patch("before", &PatchParams::default(), &patch)
         .await

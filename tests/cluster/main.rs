@@ -1,5 +1,5 @@
-//! Clusters as a program embeds them, through the public library alone, except in `internals`.
-//! All tests are one program: each program links wasmtime.
+//! Tests of embedded clusters. Apart from `internals`, they use only the public library. All tests
+//! share one binary, because each binary has to link wasmtime.
 
 // `bindgen!` ignores `wasmtime_crate` for flags. An embedder has no dependency on wasmtime, so
 // these tests have none either.

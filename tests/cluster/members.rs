@@ -42,7 +42,7 @@ async fn create_at_last(cluster: &Cluster, member: u64, name: &str) {
     .await;
 }
 
-/// A member that does not lead.
+/// Returns a member that is not the leader.
 fn follower(cluster: &Cluster) -> u64 {
     cluster
         .members()
@@ -315,7 +315,7 @@ async fn a_leader_that_is_stopped_hands_the_lead_over_and_nobody_waits() {
         .unwrap();
     let leader = cluster.leader().unwrap();
     cluster.member(leader).stop().await;
-    // The shortest silence after which members stand for election is three times as long.
+    // An election timeout takes at least three times as long.
     at_last("another leads", Duration::from_millis(200), async || {
         cluster.leader()
     })
@@ -341,7 +341,7 @@ async fn an_even_number_of_members_is_refused_with_the_reason() {
 
 #[tokio::test]
 async fn a_starting_member_holds_no_lock_while_it_waits() {
-    // A future that holds a lock's guard across a wait is not `Send`.
+    // A future that holds a lock guard across an await is not `Send`.
     fn unlocked<F: Future + Send>(future: F) -> F {
         future
     }

@@ -13,7 +13,7 @@ fn the_readme_has_these_samples_word_for_word() {
         .split("```")
         .filter_map(|block| block.strip_prefix("rust\n"))
         .collect();
-    // A file has its header before the sample, and the program has a test of it behind.
+    // Each file has a header before the sample, and the program also has a test after it.
     let files = [
         include_str!("readme/program.rs")
             .split("\n#[test]")

@@ -1,5 +1,5 @@
-//! The search's checks, its false alarms and its refusals, each with a small controller.
-//! `examples/search_test.rs` has a whole operator.
+//! The search's checks, false alarms and errors, each with a small controller.
+//! `examples/search_test.rs` has a complete operator.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 const INPUT: &str =
     "{apiVersion: v1, kind: ConfigMap, metadata: {name: a, labels: {input: 'yes'}}}";
 
-/// A search of one step, for a controller of labelled ConfigMaps that repeats a failed reconcile.
+/// Returns a one-step search for a controller of labeled ConfigMaps that retries failed reconciles.
 fn search<F>(
     reconcile: impl Fn(Arc<ConfigMap>, Client) -> F + Clone + Send + Sync + 'static,
 ) -> Search

@@ -1,4 +1,4 @@
-//! A member that lacks entries which the leader has dropped gets the leader's snapshot.
+//! A member that is missing entries that the leader has compacted receives the leader's snapshot.
 
 use std::fs;
 use std::time::Duration;

@@ -13,7 +13,7 @@ const ALONE: &str = "CORACLE_TEST_IS_ALONE";
 /// which inherits its creator's name.
 const POOLS: [&str; 2] = ["tokio-rt-worker", "coracle-wasm"];
 
-/// The other threads of the process, by name.
+/// Returns the names of the process's other threads.
 fn threads() -> Vec<String> {
     let tasks = std::fs::read_dir("/proc/self/task").unwrap();
     let names =
@@ -40,8 +40,7 @@ async fn until_gone(before: &[String]) {
     }
 }
 
-/// The test counts threads, and other tests of this program have theirs. So it runs in a process of
-/// its own.
+/// This test counts threads, so it runs in its own process, away from the other tests' threads.
 #[test]
 fn a_cluster_leaves_no_thread_behind() {
     if std::env::var_os(ALONE).is_some() {

@@ -8,8 +8,8 @@ use coracle::api::{Method, Request, UserInfo};
 use coracle::{Cluster, ClusterBuilder, ClusterClock, ErrorKind, Script};
 use serde_json::{Value, json};
 
-/// The real time allowed for a virtual hour, unoptimized on a busy machine. A test that really
-/// waits exceeds it.
+/// The real time allowed for a virtual hour in a debug build on a busy machine. A test that
+/// actually sleeps exceeds it.
 const REAL_TIME_MAX: Duration = Duration::from_secs(20);
 
 fn virtual_cluster() -> ClusterBuilder {

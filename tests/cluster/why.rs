@@ -429,7 +429,7 @@ async fn a_volume_on_a_lost_node_is_explained_with_both_ways_out() {
     }
 }
 
-/// A Deployment that crashes since a change of its Secret.
+/// Returns a cluster with a Deployment that has been crashing since its Secret changed.
 async fn after_a_wrong_password() -> Cluster {
     let cluster = with_guests().start().await.unwrap();
     plant(&cluster, &object("Secret", "data: {PIN: MTIz}")).await;
@@ -684,7 +684,8 @@ async fn refused_pods_and_a_failed_job_are_explained() {
     );
 }
 
-/// `why` reads logs when a shutdown ends a wait. It called such a log empty.
+/// Regression test: `why` reads logs when a shutdown ends a wait, and used to report such a log as
+/// empty.
 #[tokio::test(start_paused = true)]
 async fn a_shutdown_ends_a_log_that_follows_and_leaves_any_other_whole() {
     let cluster = with_guests().start().await.unwrap();
@@ -701,7 +702,7 @@ async fn a_shutdown_ends_a_log_that_follows_and_leaves_any_other_whole() {
             .into_body()
     };
     let following = open("container=idle&follow=true").await;
-    // The fault hit every second log.
+    // The bug affected every second log.
     let others = futures_util::future::join_all([(); 20].map(|()| open("container=c"))).await;
     cluster.shutdown().await;
     assert_eq!(following.collect_bytes().await.unwrap(), "");
@@ -991,7 +992,7 @@ async fn a_new_image_ends_the_back_off_at_once() {
     }
 }
 
-/// A node under virtual time mounts no PersistentVolume at all.
+/// This uses real time, because a node under virtual time mounts no PersistentVolumes.
 #[tokio::test]
 async fn a_volume_that_the_node_cannot_mount_is_named() {
     let user = pod(

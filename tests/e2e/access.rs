@@ -1,5 +1,4 @@
-//! Authorization with the real kubectl: roles, bindings, impersonation, and the messages of
-//! refusals.
+//! Authorization with the real kubectl: roles, bindings, impersonation, and error messages.
 
 use expect_test::expect;
 
@@ -36,8 +35,8 @@ fn default_roles(cluster: &User) {
             "{roles}"
         );
     }
-    // They are put together by a controller: view out of one role, edit out of view and another,
-    // admin out of all of them.
+    // A controller aggregates the roles: view from one role, edit from view and another, and admin
+    // from all of them.
     eventually("the roles are put together", || {
         let rules = cluster.kubectl("get clusterrole admin -o jsonpath={.rules[*].resources}");
         let all = ["rolebindings", "pods/exec", "pods/log"]

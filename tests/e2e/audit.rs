@@ -1,4 +1,4 @@
-//! The audit log of a cluster that a user and a stranger talk to.
+//! The audit log of a cluster that serves a user and an unauthenticated client.
 
 use coracle::AuditOptions;
 use serde_json::Value;

@@ -124,8 +124,8 @@ fn revision(cluster: &Cluster) -> u64 {
         .expect("a number")
 }
 
-/// A watch from a revision before gets 410, as an ERROR event of a stream that ends; revisions have
-/// risen by far.
+/// Checks that a watch from an earlier revision ends with a 410 ERROR event, and that revisions
+/// have jumped far ahead.
 #[track_caller]
 fn check_watches_begin_anew(cluster: &Cluster, seen: u64) {
     let watch = cluster.http().get(&format!(

@@ -1,5 +1,4 @@
-//! An invalid request is answered with the code, the reason and the message that Kubernetes gives,
-//! and changes nothing.
+//! An invalid request gets the same code, reason and message as in Kubernetes, and changes nothing.
 
 use std::process::Command;
 
@@ -411,7 +410,8 @@ fn the_routes_of_administrators_and_the_commands_say_what_is_wrong() {
     );
 }
 
-/// The body exceeds HTTP/2's windows, so curl still sends when the answer is ready.
+/// The body exceeds HTTP/2's flow-control windows, so curl is still sending when the response is
+/// ready.
 fn curl_shows_a_refusal_that_needed_no_body() {
     const HTTPS: u16 = 20_443;
     let cluster = Embedded::with(|builder, ip| {

@@ -20,9 +20,9 @@ tests! {
     pods_behave_as_wasm: [],
 }
 
-/// Longer than anything here takes.
+/// A timeout that nothing here should reach.
 const PATIENCE: Duration = Duration::from_mins(2);
-/// Images that end at once with a code, and one that runs until it is asked to end.
+/// Images that exit immediately with a code, and one that runs until it is stopped.
 const SUCCEEDS: &str = "behaviours.test/succeeds:1";
 const FAILS: &str = "behaviours.test/fails:1";
 const RUNS: &str = "behaviours.test/runs:1";
@@ -39,7 +39,7 @@ async fn read(cluster: &Cluster, path: &str) -> Value {
         .value()
 }
 
-/// Waits until the object at a path meets `holds`. A failure shows the last answer.
+/// Waits until the object at a path satisfies `holds`. A failure shows the last response.
 async fn until(cluster: &Cluster, path: &str, what: &str, holds: impl Fn(&Value) -> bool) -> Value {
     let deadline = Instant::now() + PATIENCE;
     loop {
@@ -52,7 +52,7 @@ async fn until(cluster: &Cluster, path: &str, what: &str, holds: impl Fn(&Value)
     }
 }
 
-/// The same for a pod.
+/// Like `until`, but for a pod.
 async fn until_pod(
     cluster: &Cluster,
     name: &str,
@@ -382,7 +382,7 @@ fn pods_behave_on_the_scripted_runtime() {
 }
 
 fn pods_behave_as_functions() {
-    // A function's use of memory is the size of its future, and the suite resizes it to 1 KiB.
+    // A function's memory usage is the size of its future, and the suite resizes it to 1 KiB.
     let runs = async |_| {
         let state = [0_u8; 2_048];
         std::future::pending::<()>().await;

@@ -53,7 +53,7 @@ spec: {nodeName: host-0, terminationGracePeriodSeconds: 1, containers: [
   {name: main, image: coracle.test/datagrams:1, command: [sleep, '100000']}]}
 ";
 
-/// Each node has a server that answers with its client's address.
+/// Each node has a server that responds with its client's address.
 const MIRRORS: &str = r##"
 apiVersion: apps/v1
 kind: DaemonSet
@@ -76,7 +76,7 @@ spec:
 
 struct World {
     hosts: Hosts,
-    // Before the Engines, whose containers it removes.
+    // Dropped before the Engines, because the members remove their containers.
     members: Vec<Cluster>,
     _engines: Vec<Engine>,
 }
@@ -158,7 +158,7 @@ impl World {
         self.kubectl(&[&["exec", pod, "--"], command].concat())
     }
 
-    /// A page, as a pod gets it.
+    /// Fetches a page from inside a pod.
     fn page(&self, pod: &str, address: &str) -> Result<String, Ran> {
         let ran = self.exec(pod, &["wget", "-q", "-O-", &format!("http://{address}/")]);
         if ran.code == Some(0) {
@@ -168,7 +168,7 @@ impl World {
         }
     }
 
-    /// The answer to a datagram, as a pod gets it.
+    /// Sends a datagram from inside a pod and returns the reply.
     fn datagram(&self, pod: &str, address: &str) -> Result<String, Ran> {
         let ran = self.exec(pod, &["datagrams", "ask", address, "hello"]);
         if ran.code == Some(0) {
@@ -354,7 +354,8 @@ fn services_and_pods_are_reached(world: &World, service: &str, far: &str) {
         .page("friend", "far.default.svc.cluster.local")
         .expect("its name leads there");
     assert_eq!(page, "far\n");
-    // From the machine: by the Service's address, by a node port of either host.
+    // From the machine itself, through the Service's address and through a node port on either
+    // host.
     let program = env!("CARGO_BIN_EXE_datagrams");
     for address in [
         format!("{service}:53053"),
@@ -413,7 +414,7 @@ spec:
         }
     });
     world.answers("friend", "near", &tcp, &udp);
-    // The outside is a server on the hub between the hosts.
+    // A server on the hub between the hosts plays the outside world.
     let _outside = world.hosts.serve_on_hub(9099);
     let beyond = format!("{}:9099", Hosts::HUB);
     let reached = |pod: &str| world.page(pod, &beyond);

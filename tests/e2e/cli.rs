@@ -1,4 +1,4 @@
-//! The command line: starting, finding, stopping, and saying in a line why not.
+//! The command line: starting, finding and stopping a cluster, and one-line error messages.
 
 use std::fs;
 use std::path::Path;
@@ -105,7 +105,7 @@ fn says_what_it_does(cluster: &Cluster) {
         "KUBECONFIG",
     );
     let output = output.replace(&cluster.ip().to_string(), "HOST");
-    // How it comes up differs from machine to machine; how it ends does not.
+    // The intermediate progress lines differ between machines, but the final ones do not.
     let steps: Vec<&str> = output
         .lines()
         .filter(|line| !line.contains("0/4") && !line.contains("/4 ready ("))
@@ -319,7 +319,7 @@ fn a_kubeconfig_keeps_what_else_is_in_it() {
     assert_eq!(cluster.kubectl("config get-contexts -o name"), "work\n");
 }
 
-/// `--nodes 0 --fake-nodes 2`: nothing is run, and everything looks as if it were.
+/// With `--nodes 0 --fake-nodes 2`, nothing runs but everything appears to.
 fn fake_nodes_run_pods(cluster: &User) {
     expect![[r"
         fake-0  Ready

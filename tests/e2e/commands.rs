@@ -1,4 +1,4 @@
-//! Every command that the guides of Kubernetes use, each at least once, against one cluster.
+//! Runs every command that the Kubernetes guides use at least once, against one cluster.
 
 use std::process::Stdio;
 

@@ -1,5 +1,5 @@
 //! Containers that take more than their share, and commands that cannot run in them. The node
-//! bounds and reports each, and a neighbour on the same node notices nothing.
+//! limits and reports each, and a neighbor on the same node is unaffected.
 
 use serde_json::{Value, json};
 
@@ -15,8 +15,8 @@ tests! {
     volumes_in_memory_outlive_containers_and_have_parts: [Docker],
 }
 
-/// The most bytes of a container's log in Docker: two files of 10 MiB, plus the overshoot before a
-/// rotation.
+/// The maximum size of a container's log in Docker: two files of 10 MiB, plus the overshoot before
+/// a rotation.
 const DOCKER_LOG_MAX: u64 = 24 << 20;
 /// The allowed growth of the process while a container floods its log.
 const MEMORY_MAX: u64 = 64 << 20;
@@ -27,7 +27,7 @@ struct Setting {
 }
 
 impl Setting {
-    /// A node with a neighbour that serves.
+    /// Starts a node with a neighbor that serves requests.
     fn new() -> Self {
         let docker = Docker::new();
         let arguments = ["--name", &docker.node, "--docker", docker.socket()];
@@ -60,7 +60,7 @@ impl Setting {
         );
     }
 
-    /// Docker's id of a pod's container.
+    /// Returns the Docker ID of a pod's container.
     fn id(&self, name: &str) -> String {
         self.docker
             .containers(&format!("coracle.dev/pod={name}"))
@@ -90,7 +90,7 @@ fn a_flood_of_log_stays_within_its_bounds() {
             .find(|id| setting.is_main(id))
             .ok_or(())
     });
-    // The Engine names no path for the log driver `local`.
+    // The Engine reports no path for the `local` log driver.
     let root = docker.run(&["info", "--format", "{{.DockerRootDir}}"]).ok();
     let path = format!(
         "{}/containers/{}",
@@ -256,7 +256,7 @@ fn commands_that_cannot_run_or_die_say_so_and_leave_the_container_alone() {
         assert!(!is_ready(&found["status"]), "{found}");
         assert_eq!(container(&found["status"])["restartCount"], 0, "{found}");
     }
-    // Docker ends no command: those of probes that hang are not begun for ever.
+    // Docker cannot kill an exec command, so a probe that hangs must not keep starting new ones.
     event(
         cluster,
         "slow",
@@ -271,7 +271,7 @@ fn commands_that_cannot_run_or_die_say_so_and_leave_the_container_alone() {
             <= 5,
         "{listed}"
     );
-    // A session ends with its container, and says so.
+    // A session ends with its container, and reports that.
     create(
         cluster,
         &pod(

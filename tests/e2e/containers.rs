@@ -1,4 +1,4 @@
-//! Pods that are containers: real ones, on Docker Engine, of an image that is made here.
+//! Pods that run real containers on Docker Engine, from an image that the tests build.
 
 use serde_json::{Value, json};
 
@@ -36,8 +36,8 @@ fn up(docker: &Docker, memory: bool) -> Cluster {
     })
 }
 
-/// A pod of one container that runs a script, with the rest of its spec and of its container as
-/// JSON.
+/// Returns a pod with one container that runs a script. `spec` and `container` hold additional
+/// fields.
 pub(crate) fn pod(name: &str, script: &str, spec: &Value, container: &Value) -> Value {
     let mut main = json!({"name": "main", "image": IMAGE, "command": ["/bin/sh", "-c", script]});
     merge(&mut main, container);
@@ -194,7 +194,8 @@ fn a_deployment_of_containers_is_served_healed_and_leaves_nothing_behind() {
     assert_eq!(docker.inspect(id, "{{.Id}}"), id, "it is the Engine's own");
     assert_eq!(told["imageID"], docker.inspect(id, "{{.Image}}"));
 
-    // A user removes a container. The node restarts it and touches no foreign container.
+    // A user removes a container. The node restarts it, and leaves containers that it does not own
+    // alone.
     let label = format!("coracle.dev/pod={}", names[0]);
     let victim = docker
         .containers(&label)
@@ -246,8 +247,8 @@ fn pods_that_come_at_once_to_a_new_node_are_each_made_once() {
             is_ready,
         );
     }
-    // An Engine that cannot protect its containers refuses the first sandbox, and is not asked for
-    // that again.
+    // An Engine that cannot protect its containers rejects the first sandbox, and the node does not
+    // ask for that protection again.
     let names = made.so_far();
     assert!(
         (2 * PODS..=2 * PODS + 1).contains(&names.len()),
@@ -374,7 +375,8 @@ fn a_containers_last_words_are_in_its_log_though_no_newline_ends_them() {
         );
     }
     for number in 0..PODS {
-        // A client that follows from the start gets the same as one that asks after the end.
+        // A client that follows from the start gets the same output as one that asks after the
+        // exit.
         wait(&cluster, &name(number), "has begun", |status| {
             !phase(status, "Pending")
         });

@@ -1,4 +1,4 @@
-//! The dashboard in a real Chromium, used by the keyboard.
+//! The dashboard in a real Chromium, driven by keyboard.
 
 use serde_json::json;
 
@@ -37,7 +37,7 @@ fn a_user_signs_in_looks_around_changes_things_and_signs_out() {
     browser.sees("jane, until");
     browser.sees("Leader");
 
-    // A failure appears without a reload, and the pod's output stays text.
+    // A failure appears without a reload, and the pod's output is rendered as plain text.
     cluster.kubectl("run broken --image=example.com/broken:1 --restart=Never");
     browser.sees("1 pod is failing.");
     browser.types("j\r");
@@ -74,7 +74,7 @@ fn a_user_signs_in_looks_around_changes_things_and_signs_out() {
     assert_eq!(browser.run("document.documentElement.scrollWidth"), "360");
     the_screen_follows_control_sequences(&mut browser);
 
-    // A pod's content has another origin, even where a role lets the browser load it.
+    // A pod's content has a different origin, even if a role lets the browser load it.
     cluster.kubectl(
         "run chat --stdin --tty --attach=false --image=example.com/program:1 --command -- cat",
     );

@@ -31,8 +31,8 @@ spec:
         ports: [{containerPort: 3000}]
 ";
 
-/// The first command in a message that begins with these words. It ends with its line, or at a
-/// backtick.
+/// Extracts the first command in a message that starts with `beginning`. The command ends at the
+/// end of the line or at a backtick.
 fn command_in(message: &str, beginning: &str) -> Option<String> {
     let start = message.find(beginning)?;
     message[start..]
@@ -77,7 +77,7 @@ fn status_with(machine: &User, beginning: &str) -> String {
     })
 }
 
-/// Follows `status` to the `why` that it recommends, until that advises a command. Returns the
+/// Follows the advice from `status` to `why` until that recommends a command, and returns the
 /// command.
 #[track_caller]
 fn advised(machine: &User, beginning: &str) -> String {
@@ -91,7 +91,7 @@ fn advised(machine: &User, beginning: &str) -> String {
     })
 }
 
-/// A backup that is kept apart from all machines, with its passphrase.
+/// A backup and its passphrase, stored separately from all machines.
 struct Backup {
     place: User,
     /// The output of `snapshot save`.
@@ -126,8 +126,8 @@ impl Backup {
     }
 }
 
-/// Waits until the cluster has exactly these nodes, every pod of the Deployment answers, and
-/// `status` has no complaint.
+/// Waits until the cluster has exactly these nodes, every pod of the Deployment responds, and
+/// `status` reports no problem.
 #[track_caller]
 fn until_healthy(machine: &User, nodes: &[&str]) {
     eventually("the Deployment runs on the remaining nodes", || {
@@ -175,7 +175,7 @@ fn the_printed_commands_bring_the_data_back_after_losing_a_machine_the_majority_
     let tuesday = Backup::save(&a);
     photos.add(&a, "in-no-backup");
 
-    // The majority is lost, again with that claim. The worker lives.
+    // Quorum is lost, again along with that claim. The worker survives.
     a.kill();
     let status = status_with(&b, "coracle recover");
     run(&b, &printed(&status, "coracle down")).ok();
@@ -249,7 +249,7 @@ fn a_recovered_member_has_no_power_over_the_majority_or_its_worker() {
     let status = status_with(&a, "separate cluster");
     assert!(!status.contains("--delete-data"), "{status}");
 
-    // A member that starts has no leader yet, and a worker that starts follows no member yet.
+    // A starting member has no leader yet, and a starting worker does not follow a member yet.
     b.signal("KILL");
     b.start(&[]);
     status_with(&b, "separate cluster");
@@ -267,7 +267,8 @@ fn a_recovered_member_has_no_power_over_the_majority_or_its_worker() {
     photos.until_served(&a, &[]);
     b.read("configmap/later").ok();
 
-    // The user ends the split, and brings the laptop back with its files, as the messages say.
+    // Following the messages, the user resolves the split and brings the laptop back with its
+    // files.
     laptop.signal("INT");
     run(&a, &printed(&status, "coracle members remove")).ok();
     let why = a.coracle(&["why", "pvc/diary"]).ok();
@@ -303,7 +304,7 @@ fn a_worker_stays_with_a_majority_that_outlived_a_recovery_and_is_then_switched_
     recover(&mut laptop);
     until_printed(&shed, "this worker stays with");
 
-    // The worker remembers that over a restart.
+    // The worker remembers this across a restart.
     a.kill();
     b.kill();
     shed.kill();
@@ -315,7 +316,7 @@ fn a_worker_stays_with_a_majority_that_outlived_a_recovery_and_is_then_switched_
     a.delete("pod/photos-0");
     photos.until_served(&a, &["monday"]);
 
-    // If the majority is lost after all, the advised second recovery gets the worker.
+    // If quorum is lost after all, the worker joins the recommended second recovery.
     a.kill();
     b.kill();
     recover(&mut laptop);

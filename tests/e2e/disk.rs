@@ -1,5 +1,5 @@
-//! A full disk: the member runs and starts there, takes deletions, and takes all writes once there
-//! is room.
+//! A full disk. The member keeps running, can restart, accepts deletions, and accepts all writes
+//! again once there is space.
 
 use std::fs;
 use std::io::Read as _;
@@ -20,7 +20,7 @@ tests! {
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const PODS: &str = "/api/v1/namespaces/default/pods";
 
-/// A file system of 32 MiB over a folder, until the value is dropped.
+/// A 32 MiB file system mounted over a directory until the value is dropped.
 struct SmallDisk(PathBuf);
 
 impl SmallDisk {
@@ -33,7 +33,7 @@ impl SmallDisk {
         Self(folder.to_owned())
     }
 
-    /// Takes every free byte.
+    /// Uses up all free space.
     fn fill(&self) {
         let file = fs::OpenOptions::new()
             .create(true)
@@ -60,7 +60,7 @@ impl Drop for SmallDisk {
     }
 }
 
-/// Stops the process in the background, also after a failed assertion.
+/// Stops the background process on drop, even after a failed assertion.
 struct Detached<'a>(&'a Cluster);
 
 impl Drop for Detached<'_> {
@@ -69,8 +69,8 @@ impl Drop for Detached<'_> {
     }
 }
 
-/// Creates a ConfigMap of 200 KiB, and returns the answer's code and text. The code is 0 without an
-/// answer.
+/// Creates a 200 KiB ConfigMap, and returns the response's code and body. The code is 0 if there
+/// was no response.
 fn create(cluster: &Cluster, name: &str) -> (u16, String) {
     let body = json!({"kind": "ConfigMap", "apiVersion": "v1", "metadata": {"name": name}, "data": {"a": "x".repeat(200 << 10)}});
     let answer = cluster.http().send(
@@ -83,7 +83,7 @@ fn create(cluster: &Cluster, name: &str) -> (u16, String) {
 }
 
 /// Creates ConfigMaps until one is not acknowledged. Returns the names of the others, and the last
-/// answer.
+/// response.
 fn create_until_refused(cluster: &Cluster) -> (Vec<String>, (u16, String)) {
     let mut created = Vec::new();
     for name in (0..100).map(|number| format!("map-{number}")) {
@@ -112,7 +112,7 @@ fn delete(cluster: &Cluster, path: &str) {
 #[track_caller]
 fn until_created(cluster: &Cluster, name: &str) {
     eventually("a write is accepted", || match create(cluster, name) {
-        // A write without an answer may have taken effect.
+        // A write that got no response may still have taken effect.
         (201 | 409, _) => Ok(()),
         other => Err(other),
     });
@@ -176,7 +176,7 @@ fn a_member_runs_and_starts_on_a_full_disk_and_takes_deletions_there() {
         cluster.coracle(&["down", "--data-dir", "data"]).ok(),
         "Coracle has stopped on this machine.\n"
     );
-    // Without its last block the file of the output takes no further line.
+    // Without its last block, the output file cannot take another line.
     for output in
         fs::read_dir(cluster.path(".local/share/coracle-logs")).expect("the output has a folder")
     {
@@ -221,7 +221,7 @@ fn a_leader_with_a_full_disk_does_not_stop_the_writes_of_other_members() {
         }
     });
     disk.fill();
-    // These writes are more than the reserve holds.
+    // These writes exceed the reserved space.
     for number in 0..48 {
         until_created(&others[0], &format!("map-{number}"));
     }

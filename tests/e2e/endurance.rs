@@ -1,16 +1,16 @@
-//! The endurance run: an hour of one or three members on small machines, under every kind of
-//! client, with crashing pods and hostile requests. Members are killed, suspended, lose their power
-//! and run out of disk. Guests take all that they can.
+//! The endurance run: one or three members on small machines for an hour, with every kind of
+//! client, crashing pods and hostile requests. Members are killed, suspended, lose power and run
+//! out of disk space. Guests consume all the resources that they can.
 //!
-//! `cargo test --workspace --test e2e -- endure --for 3m` runs it, and no run of the tests does.
-//! All the time, and at the end once more:
+//! Run it with `cargo test --workspace --test e2e -- endure --for 3m`. A normal test run skips it.
+//! It checks continuously, and once more at the end, that:
 //!
-//! - every acknowledged write is there, on every member; one without an answer is done or not
-//!   (`writers.rs`);
-//! - every watch tells of every write once and in order, whichever members it goes through
+//! - every member has every acknowledged write, and a write without a response either happened or
+//!   did not (`writers.rs`);
+//! - every watch reports every write once and in order, whichever members it goes through
 //!   (`watchers.rs`);
 //! - no read misses an object that exists (`readers.rs`);
-//! - no process grows (`figures.rs`), and none ends but when this program ends it (`members.rs`).
+//! - no process grows (`figures.rs`), and none exits unless this program stops it (`members.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write as _;
@@ -48,7 +48,7 @@ use shared::{JSON, Phase, Server, Shared};
 use watchers::Watcher;
 use writers::{Writer, Written, collection, read};
 
-/// The argument that asks for this instead of the tests.
+/// The argument that selects the endurance run instead of the tests.
 pub(crate) const COMMAND: &str = "endure";
 /// The names of the members, and of their nodes.
 const NAMES: [&str; 3] = ["first", "second", "third"];
@@ -62,11 +62,11 @@ const NEEDS: [Need; 7] = [
     Need::Program("python3"),
     Need::Members(3),
 ];
-/// How long the members may take to answer when nothing fails any more.
+/// How long the members may take to respond once the faults have stopped.
 const HEALING: Duration = Duration::from_mins(1);
-/// The pause before the next try.
+/// The delay before a retry.
 const AGAIN: Duration = Duration::from_millis(200);
-/// The occurrences that a meaningful run must have.
+/// The events that must occur for a run to be meaningful.
 const HAPPENED: [&str; 6] = [
     "writes acknowledged",
     "reads",
@@ -76,32 +76,32 @@ const HAPPENED: [&str; 6] = [
     "hostile requests refused",
 ];
 
-/// Runs a cluster under load while things fail, and looks whether anything is lost, grows or ends.
+/// Runs a cluster under load and faults, and checks for lost data, resource growth and crashes.
 #[derive(Debug, Parser)]
 #[command(name = COMMAND)]
 struct Arguments {
-    /// For how long: 90s, 3m or 1h. Growth is checked from 20 minutes on
+    /// How long to run, such as 90s, 3m or 1h. Growth is only checked in runs of 20 minutes or more
     #[arg(long = "for", value_name = "TIME", default_value = "1h", value_parser = time)]
     time: Duration,
     /// How many members the cluster has
     #[arg(long, value_name = "N", default_value = "3", value_parser = ["1", "3"])]
     members: String,
-    /// Repeat the choices of the run with this seed; their timing still differs
+    /// Repeat the random choices of the run with this seed. Timing still differs
     #[arg(long, value_name = "N")]
     seed: Option<u64>,
-    /// How many clients of each kind there are
+    /// The number of clients of each kind
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=64))]
     clients: u64,
-    /// How long a client that writes rests after each write, on average, in milliseconds
+    /// The average pause between a client's writes, in milliseconds
     #[arg(long, value_name = "N", default_value_t = 50)]
     rest: u64,
-    /// The `coracle` to run, instead of the one that the tests are built with; a relative path
-    /// starts at the workspace
+    /// The `coracle` binary to run instead of the one built with the tests. A relative path starts
+    /// at the workspace root
     #[arg(long, value_name = "FILE", default_value = env!("CARGO_BIN_EXE_coracle-under-test"), hide_default_value = true)]
     program: PathBuf,
 }
 
-/// A number and s, m or h.
+/// Parses a number followed by s, m or h.
 fn time(text: &str) -> Result<Duration, String> {
     let units = [("s", 1), ("m", 60), ("h", 3_600)];
     let time = units.iter().find_map(|(unit, seconds)| {
@@ -118,7 +118,7 @@ fn say(line: &str) {
     let _ = writeln!(std::io::stdout(), "{line}");
 }
 
-/// Runs by the arguments, and prints a table, and a line where something broke.
+/// Runs with the process's arguments. Prints a table, and a line about any failure.
 pub(crate) fn run() -> ExitCode {
     let arguments = Arguments::parse_from(std::env::args().skip(1));
     let seed = arguments.seed.unwrap_or_else(|| fastrand::u64(..));
@@ -149,8 +149,8 @@ fn endure(arguments: &Arguments, seed: u64) -> Result<(), String> {
         .enable_all()
         .build();
     let runtime = runtime.map_err(|error| format!("no thread can be started: {error}"))?;
-    // Cargo runs a test in the folder of its package. The copy keeps a later build from changing
-    // the program.
+    // Cargo runs a test in its package's directory. Copy the binary, so that a later build cannot
+    // replace it.
     let original = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/..")).join(&arguments.program);
     let folder = tempfile::tempdir().map_err(|error| format!("no folder can be made: {error}"))?;
     let program = folder.path().join("coracle");
@@ -180,7 +180,7 @@ struct Run<'a> {
     shared: Arc<Shared>,
 }
 
-/// Clients that finally return the objects that they expect.
+/// Client tasks that return the objects that they expect to exist.
 type Knowing<T> = Vec<JoinHandle<Option<BTreeMap<String, T>>>>;
 
 impl<'a> Run<'a> {
@@ -217,7 +217,7 @@ impl<'a> Run<'a> {
         Ok(run)
     }
 
-    /// Creates an object, and gives its revision.
+    /// Creates an object and returns its revision.
     fn create(&self, path: &str, object: &Value) -> Result<u64, String> {
         let body = object.to_string().into_bytes();
         let answer = self
@@ -232,8 +232,8 @@ impl<'a> Run<'a> {
             .ok_or_else(|| format!("{path} does not take an object: {answer:?}"))
     }
 
-    /// Writes behind all clients, and gives the revision. The election after the last fault may
-    /// still be under way.
+    /// Makes one write after all clients have stopped, and returns its revision. The election after
+    /// the last fault may still be in progress.
     fn write_last(&self) -> Result<u64, String> {
         let marker =
             json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"generateName": "last-"}});
@@ -246,7 +246,7 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Lets a client work. The run ends when it finds something broken.
+    /// Spawns a client. The run ends if it detects a failure.
     fn spawn<T: Send + 'static>(
         &self,
         work: impl Future<Output = Result<T, String>> + Send + 'static,
@@ -298,7 +298,7 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Lets all clients work; those that know something at the end are returned.
+    /// Starts all clients, and returns those that have expectations to check at the end.
     fn begin_clients(
         &self,
         arguments: &Arguments,
@@ -416,7 +416,8 @@ async fn check_server(server: &Server, written: &BTreeMap<String, Written>) -> R
     }
 }
 
-/// A member's object at a path, once it answers; `None` when there is nothing.
+/// Fetches an object from a member, retrying until it responds. Returns `None` if the object does
+/// not exist.
 async fn present(server: &Server, path: &str) -> Result<Option<Value>, String> {
     let deadline = Instant::now() + HEALING;
     loop {

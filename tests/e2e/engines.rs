@@ -1,5 +1,5 @@
-//! Docker Engines themselves: one that ends and comes back, one that two clusters share, and the
-//! leftovers of killed clusters.
+//! Tests of Docker Engine itself: an Engine that stops and restarts, one that two clusters share,
+//! and the leftovers of killed clusters.
 
 use serde_json::{Value, json};
 
@@ -19,7 +19,7 @@ fn condition<'a>(node: &'a Value, kind: &str) -> Option<&'a Value> {
         .find(|condition| condition["type"] == kind)
 }
 
-/// Waits until the node says whether its Engine can be used; it is Ready all the time.
+/// Waits until the node reports whether its Engine is usable. The node stays Ready throughout.
 #[track_caller]
 fn engine_is_there(cluster: &User, node: &str, is_there: bool) -> Value {
     let unhealthy = if is_there { "False" } else { "True" };
@@ -79,7 +79,7 @@ fn an_engine_that_ends_and_comes_back_has_its_pods_again_and_wasm_notices_nothin
             message.is_some_and(|message| message.contains("docker.sock")),
             "{message:?}"
         );
-        // Old and new WebAssembly pods run. Containers wait and give the reason.
+        // Old and new WebAssembly pods run, while containers wait and report the reason.
         let seven = format!("seven-{round}");
         create(
             &cluster,
@@ -124,7 +124,8 @@ fn an_engine_that_ends_and_comes_back_has_its_pods_again_and_wasm_notices_nothin
 
 fn clusters_share_an_engine_and_the_next_one_clears_up_after_one_that_was_killed_and_kept_nothing()
 {
-    // Not the machine's: there the clusters of other tests would clear up, too.
+    // Use a private Engine, because on the machine's Engine other tests' clusters would clean up
+    // too.
     let engine = Engine::new(None);
     let docker = Docker::at(&engine.host());
     let others = [(); 3].map(|()| docker.beside());
@@ -193,7 +194,8 @@ fn clusters_share_an_engine_and_the_next_one_clears_up_after_one_that_was_killed
     let web = wait(&kept, "web", "is ready again", is_ready);
     assert_eq!(container(&web["status"])["restartCount"], 0);
     logs(&kept, "web", |text| text == "up\n");
-    // The pod ignores SIGTERM, so its container outlives the API's socket by the node's grace.
+    // The pod ignores SIGTERM, so its container outlives the API's socket by the node's grace
+    // period.
     kept.coracle(&["down", "--data-dir", "data"]).ok();
     assert_eq!(kept_node.leftovers(), Vec::<String>::new());
     drop((next, living));

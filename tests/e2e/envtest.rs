@@ -1,5 +1,5 @@
-//! The folder of `coracle envtest`, used as controller-runtime's envtest uses it: with its flags,
-//! certificates and health checks.
+//! The directory of `coracle envtest`, used as controller-runtime's envtest uses it, with the same
+//! flags, certificates and health checks.
 
 use std::convert::Infallible;
 use std::net::{SocketAddr, TcpListener};
@@ -39,7 +39,7 @@ fn authority() -> CertifiedIssuer<'static, KeyPair> {
     CertifiedIssuer::self_signed(params, new_key()).unwrap()
 }
 
-/// A process that is killed with this value.
+/// A process that is killed on drop.
 struct Process(Child);
 
 impl Drop for Process {
@@ -54,7 +54,7 @@ struct Suite {
     assets: PathBuf,
     address: Address,
     ports: [u16; 2],
-    /// The authorities of servers and of clients.
+    /// The CAs for servers and for clients.
     servers: CertifiedIssuer<'static, KeyPair>,
     clients: CertifiedIssuer<'static, KeyPair>,
 }
@@ -134,7 +134,7 @@ impl Suite {
         command
     }
 
-    /// Starts both programs, and returns them with the administrator's client.
+    /// Starts both stand-ins, and returns them with an admin client.
     fn start(&self, flags: &[&str]) -> ([Process; 2], Http) {
         let mut etcd = Command::new(self.assets.join("etcd"));
         let urls = ["advertise", "listen"]
@@ -178,7 +178,7 @@ impl Suite {
         Http::new(&path, Token::Admin)
     }
 
-    /// Serves a webhook that refuses everything, on the runtime.
+    /// Serves a webhook that rejects everything, on the given runtime.
     fn serve_webhook(&self, runtime: &tokio::runtime::Runtime) -> SocketAddr {
         let (certificate, key) = self.serving_certificate();
         #[expect(
@@ -238,8 +238,7 @@ fn deployment() -> Value {
         "template": {"metadata": {"labels": labels}, "spec": {"containers": [{"name": "c", "image": "web"}]}}}})
 }
 
-/// Creates the definition of boats, and waits until a controller of the API server has established
-/// it.
+/// Creates the Boat CRD, and waits until the API server's controller has established it.
 fn define_boats(admin: &Http) {
     let path = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
     let version = json!({"name": "v1", "served": true, "storage": true, "schema": {"openAPIV3Schema": {"type": "object"}}});

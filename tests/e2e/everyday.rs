@@ -1,4 +1,4 @@
-//! A day with the program alone: a cluster in the background, a served program, a failure and its
+//! Everyday use of the CLI alone: a background cluster, a served program, a failure and its
 //! explanation.
 
 use std::process::Command;
@@ -14,7 +14,7 @@ tests! {
     a_cluster_in_the_background_serves_a_file_and_explains_a_failure: [],
 }
 
-/// Stops the process in the background, also after a failed assertion.
+/// Stops the background process on drop, even after a failed assertion.
 struct Detached(Cluster);
 
 impl Drop for Detached {

@@ -1,4 +1,4 @@
-//! Faults that an administrator injects into a running cluster, as kubectl meets them.
+//! Faults that an administrator injects into a running cluster, as seen by kubectl.
 
 use serde_json::json;
 

@@ -1,5 +1,5 @@
-//! Planned changes lose no request on any route to the Service: an update, a scale-down, a drained
-//! and stopped machine. A dying machine loses only its open requests.
+//! Planned changes lose no requests on any route to the Service, whether an update, a scale-down,
+//! or draining and stopping a machine. A machine that dies loses only its requests in flight.
 
 use serde_json::{Value, json};
 
@@ -16,9 +16,9 @@ tests! {
 
 const DEPLOYMENT: &str = include_str!("../../examples/web/deployment.yaml");
 const CONFIG: &str = include_str!("../../examples/web/configmap.yaml");
-/// The node ports of the application, and of the pod that asks it.
+/// The node ports of the application, and of the pod that calls it.
 const PORTS: [u16; 2] = [30_986, 30_987];
-/// How long a machine may be silent.
+/// How long a machine may be unresponsive.
 const NODE_GRACE: &str = "4s";
 
 fn what_is_planned_loses_no_request_of_wasm() {
@@ -75,7 +75,8 @@ fn a_machine_that_dies_takes_only_its_own_requests_with_it(runs: &Runs) {
     machines[0]
         .coracle(&["settings", "--node-grace", NODE_GRACE])
         .ok();
-    // The worst to lose: nothing is decided until the others have elected one of them.
+    // The leader is the worst machine to lose, because nothing is decided until the others have
+    // elected a new one.
     let lost = leader(&machines, 0);
     let [one, other] = [(lost + 1) % 3, (lost + 2) % 3];
     deploy(runs, &machines, one);
@@ -90,8 +91,8 @@ fn a_machine_that_dies_takes_only_its_own_requests_with_it(runs: &Runs) {
     }
 }
 
-/// The examples' application with its Service, and a pod on a machine that asks it by its name
-/// (`/fetch?express-api`) with one, too.
+/// Deploys the example application with its Service. Also deploys, on the `asking` machine, a pod
+/// with its own Service that calls the application by name (`/fetch?express-api`).
 fn deploy(runs: &Runs, machines: &[Cluster; 3], asking: usize) {
     let cluster = &machines[asking];
     let deployment = DEPLOYMENT.replace("coracle.dev/examples/web:v1", &runs.image("v1"));
@@ -176,8 +177,8 @@ fn none_failed(what: &str, answers: &[Answers]) {
     );
 }
 
-/// Waits until there are `count` ready copies, none of them on this machine, and none on its way
-/// out on another.
+/// Waits until there are `count` ready replicas, with none on this machine and none terminating on
+/// another.
 #[track_caller]
 fn pods_are(cluster: &Cluster, count: usize, away_from: &str) {
     eventually("the pods are as they should", || {

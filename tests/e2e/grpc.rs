@@ -1,4 +1,4 @@
-//! gRPC between grpcurl and a guest, on every way that leads to a Service.
+//! gRPC between grpcurl and a guest, over every route to a Service.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{Command, Stdio};

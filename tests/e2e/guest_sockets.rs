@@ -1,5 +1,5 @@
-//! Sockets of WebAssembly guests: to each other from one machine to another, over TCP and UDP, and
-//! to nothing that is the machine's own.
+//! Sockets of WebAssembly guests. They reach each other across machines over TCP and UDP, but
+//! cannot reach the machine's own services.
 
 use std::net::{TcpListener, UdpSocket};
 use std::time::Duration;
@@ -54,7 +54,7 @@ fn import(cluster: &User) {
         .ok();
 }
 
-/// Runs the program in a pod to its end; returns each container's output.
+/// Runs the program in a pod to completion, and returns each container's output.
 fn ask(cluster: &User, name: &str, node: &str, tasks: &[&[&str]]) -> Vec<String> {
     cluster.apply(&pod(name, node, "Never", tasks));
     cluster.wait(

@@ -1,5 +1,5 @@
-//! The beginner's walk: apply a Deployment, look at it, break it in the two most common ways, and
-//! heal it.
+//! The beginner's guide: apply a Deployment, inspect it, break it in the two most common ways, and
+//! fix it.
 
 use std::process::Command;
 use std::time::Duration;
@@ -272,8 +272,8 @@ fn a_wrong_password_loops_and_the_right_one_heals(cluster: &User) {
             ])
             .ok(),
     );
-    // The second restart comes ten seconds after the first failed, and the next only after twenty
-    // more.
+    // The second restart comes ten seconds after the first one failed, and the next only twenty
+    // seconds after that.
     cluster.wait("it was restarted again", &format!("{PODS}/{pod}"), |pod| {
         restarts(pod) == 2 && is_waiting(pod)
     });
@@ -299,7 +299,7 @@ fn a_wrong_password_loops_and_the_right_one_heals(cluster: &User) {
     );
 }
 
-/// Names that the server draws: pods, ReplicaSets, the node, and the pods' uids.
+/// Masks the names that the server generates: pods, ReplicaSets, the node, and the pods' UIDs.
 fn mask(cluster: &User) -> Mask {
     let mut mask = Mask::new();
     for pod in pods(cluster) {
@@ -336,7 +336,7 @@ fn is_waiting(pod: &Value) -> bool {
     !pod["status"]["containerStatuses"][0]["state"]["waiting"].is_null()
 }
 
-/// The pod that comes to wait for this reason.
+/// Waits for a pod that is waiting with this reason.
 #[track_caller]
 fn waiting_pod(cluster: &User, reason: &str) -> String {
     let waits = |pod: &Value| {

@@ -1,5 +1,5 @@
 //! The beginner's guide on three machines, from the first `kubectl apply` to the loss of a machine,
-//! walked with WebAssembly and with containers.
+//! with both WebAssembly and containers.
 
 use std::collections::BTreeSet;
 
@@ -20,7 +20,7 @@ const DEPLOYMENT: &str = include_str!("../../examples/web/deployment.yaml");
 const CONFIG: &str = include_str!("../../examples/web/configmap.yaml");
 const PODS: &str = "/api/v1/namespaces/default/pods";
 const NODE_PORT: u16 = 30_984;
-/// How many requests show that the copies share the work.
+/// The number of requests used to show that the replicas share the load.
 const REQUESTS: usize = 10_000;
 
 fn the_guide_is_walked_with_wasm() {
@@ -54,7 +54,7 @@ struct Walk<'a> {
 }
 
 impl Walk<'_> {
-    /// The machine that is talked to.
+    /// Returns the machine that the test talks to.
     fn cluster(&self) -> &Cluster {
         &self.machines[0]
     }
@@ -67,7 +67,8 @@ impl Walk<'_> {
         self.kubectl("rollout status deployment express-api-deployment --timeout=60s");
     }
 
-    /// `kubectl rollout restart`, which writes down the second and refuses to do so twice in one.
+    /// Runs `kubectl rollout restart`, which records the current second and fails if it is run
+    /// twice within one.
     #[track_caller]
     fn restart(&self) {
         eventually("kubectl restarts the Deployment", || {
@@ -83,7 +84,7 @@ impl Walk<'_> {
         .ok();
     }
 
-    /// The pods that are not on their way out.
+    /// Returns the pods that are not terminating.
     fn pods(&self) -> Vec<Value> {
         let list = self.cluster().get(PODS);
         let pods = list["items"].as_array().expect("a list has items").iter();
@@ -92,7 +93,7 @@ impl Walk<'_> {
             .collect()
     }
 
-    /// Waits until there are four copies, all ready and as `holds` says.
+    /// Waits until there are four replicas that are all ready and satisfy `holds`.
     #[track_caller]
     fn four_ready(&self, what: &str, holds: impl Fn(&Value) -> bool) -> Vec<Value> {
         eventually(what, || {
@@ -118,7 +119,7 @@ impl Walk<'_> {
         })
     }
 
-    /// Where the service is reached on each machine.
+    /// Returns the service's address on each machine.
     fn addresses(&self) -> [String; 3] {
         self.machines
             .each_ref()
@@ -147,7 +148,7 @@ impl Walk<'_> {
 
     fn the_service_shares_the_requests_out(&self) {
         let pods: BTreeSet<String> = self.pods().iter().map(name).collect();
-        // Two clients of each machine's node port.
+        // Two clients for each machine's node port.
         let addresses: Vec<String> = self.addresses().into_iter().cycle().take(6).collect();
         let counts = count_answers(&addresses, REQUESTS);
         assert_eq!(
@@ -172,8 +173,8 @@ impl Walk<'_> {
         });
     }
 
-    /// Behind Kubernetes' back: a container is killed with its process. A Wasm guest has none:
-    /// there the instance of a request dies.
+    /// Kills a container's process behind Kubernetes' back. A WebAssembly guest has no process, so
+    /// there the instance of a request dies instead.
     fn a_copy_that_dies_comes_back(&self) {
         let pod = self.pods().remove(0);
         let died = name(&pod);
@@ -210,8 +211,8 @@ impl Walk<'_> {
             .http()
             .get(&format!("{PODS}/{greedy}:3000/proxy/memory/400"));
         assert_eq!(answer.code, 200, "this much it may have: {answer:?}");
-        // By kubectl, which asks once: other clients ask again without an answer, and would kill it
-        // again.
+        // Use kubectl, which sends the request once. Other clients retry when there is no response,
+        // and would kill it again.
         self.cluster()
             .run(&[
                 "get",
@@ -287,7 +288,7 @@ impl Walk<'_> {
         self.cluster()
             .run(&["patch", "serviceaccount", "default", "-p", &secrets])
             .ok();
-        // Pods have the secrets that their account had when they were made.
+        // Pods keep the Secrets that their ServiceAccount had when they were created.
         let denied = self
             .pods()
             .iter()

@@ -1,5 +1,5 @@
-//! The tests' harness: their runner, clusters in this process and in others, kubectl, and waiting
-//! for conditions.
+//! The test harness: the runner, clusters in this process and in others, kubectl, and waiting for
+//! conditions.
 
 mod address;
 mod browser;

@@ -1,9 +1,8 @@
-//! The host's network: a machine and its containers reach Services and pods by their addresses,
-//! through one table and two routes. The process restores them after a removal, and removes them
-//! when it ends.
+//! The host network: a machine and its containers reach Services and pods by address, through one
+//! table and two routes. The process restores these if they are removed, and removes them when it
+//! exits.
 //!
-//! Hosts are network namespaces here, and a "container" is one more of them on a bridge of its
-//! host.
+//! Hosts are network namespaces here, and a "container" is another namespace on its host's bridge.
 
 use std::fs;
 use std::process::{Command, Stdio};
@@ -47,8 +46,8 @@ spec:
   ports: [{port: 80, targetPort: http}]
 ";
 
-/// A namespace on a bridge of a host, as Docker makes them: the first addresses of the node's
-/// range.
+/// A namespace on a host's bridge, as Docker would create it. It uses the first addresses of the
+/// node's range.
 struct Container {
     name: String,
 }
@@ -219,7 +218,7 @@ fn a_machine_and_its_containers_reach_services_and_pods_by_their_addresses() {
         "http://198.51.100.7/".into(),
     ];
     let host = |arguments: &[&str]| hosts.exec(0, arguments);
-    // The external address has no way of its own on a host without a default route.
+    // A host without a default route has no route to the external address.
     hosts
         .exec(0, &["ip", "route", "add", "default", "via", "10.77.0.254"])
         .ok();

@@ -1,5 +1,4 @@
-//! Three machines with a network between them that fails: each member has a network namespace of
-//! its own.
+//! Three machines on an unreliable network. Each member has its own network namespace.
 
 use std::process::Stdio;
 
@@ -28,7 +27,7 @@ tests! {
     pods_of_a_machine_that_is_lost_are_replaced_and_gone_from_it_before_it_is_ready_again: [Namespaces, Members(3)],
 }
 
-/// Nodes count as gone within seconds here.
+/// Options that make nodes count as lost within seconds.
 const IMPATIENT: [&str; 4] = ["--node-grace", "4s", "--pod-toleration", "2s"];
 const DEPLOYMENT: &str = include_str!("../../examples/web/deployment.yaml");
 const CONFIG_MAP: &str = include_str!("../../examples/web/configmap.yaml");
@@ -41,7 +40,7 @@ struct Machines {
 }
 
 impl Machines {
-    /// All of them voters.
+    /// Starts three machines, all of them voters.
     fn up() -> Self {
         Self::up_on(Hosts::new(3))
     }
@@ -65,7 +64,7 @@ impl Machines {
         });
     }
 
-    /// The first machine, and the command that it prints for the others.
+    /// Starts the first machine, and returns the join command that it prints.
     fn found(hosts: Hosts) -> (Self, String) {
         let mut first = Cluster::elsewhere();
         let program = hosts.on(0, &crate::harness::program(first.directory()));
@@ -111,7 +110,7 @@ impl Machines {
         self.members.push(member);
     }
 
-    /// Stops a member, and begins its next start.
+    /// Stops a member and starts it again, without waiting for it to be up.
     fn restart(&mut self, host: usize) {
         self.members[host].signal("INT");
         let program = self.hosts.on(
@@ -123,7 +122,7 @@ impl Machines {
 
     /// Runs the example's Deployment and Service, and returns the name of a pod on each host.
     fn deploy(&self) -> [String; 3] {
-        // Until then the pods of a silent machine are endpoints.
+        // Until then, the pods of an unresponsive machine remain endpoints.
         self.hosts
             .run_on(0, &self.members[0], &["settings", "--node-grace", "5m"])
             .ok();
@@ -140,7 +139,7 @@ impl Machines {
         })
     }
 
-    /// `coracle members` as a host sees them.
+    /// Returns the output of `coracle members` on a host.
     fn table(&self, host: usize) -> Vec<Vec<String>> {
         let table = self
             .hosts
@@ -179,7 +178,7 @@ impl Machines {
         })
     }
 
-    /// Writes through a host until it is answered.
+    /// Retries a write through a host until it gets a response.
     fn write_through(&self, host: usize, name: &str) {
         eventually("a write is answered", || {
             let answer = self.try_write(host, name);
@@ -289,7 +288,7 @@ fn a_machine_that_gets_another_address_is_found_again() {
     });
 }
 
-/// The address of a host on the other network that machines are carried to.
+/// Returns a host's address on the second network, to which machines are moved.
 fn elsewhere(host: usize) -> String {
     format!("10.88.0.{}", host + 1)
 }
@@ -302,7 +301,7 @@ fn machines_that_are_carried_to_another_network_find_each_other() {
     for host in 0..3 {
         machines.write_through(host, &format!("moved-{host}"));
     }
-    // All have new addresses, and one of them sleeps meanwhile.
+    // All have new addresses, and one of them is suspended meanwhile.
     machines.members[2].tell("STOP");
     for host in 0..3 {
         machines.hosts.move_to(host, &elsewhere(host));
@@ -316,7 +315,7 @@ fn machines_that_are_carried_to_another_network_find_each_other() {
             Err(machines.table(0))
         }
     });
-    // All were shut down for the journey, and start somewhere else.
+    // All are shut down for the move, and start somewhere else.
     for member in &mut machines.members {
         member.signal("INT");
     }
@@ -346,7 +345,7 @@ fn machines_that_are_carried_to_another_network_find_each_other() {
 fn machines_that_find_nobody_are_told_where_one_of_the_others_is() {
     let machines = Machines::up();
     for host in 0..3 {
-        // Many networks of offices and hotels carry no multicast.
+        // Many office and hotel networks do not carry multicast.
         machines
             .hosts
             .exec(
@@ -419,8 +418,8 @@ fn a_machine_without_a_majority_shows_its_last_state_and_names_who_is_missing() 
     };
     has_log(&machines);
     machines.write_through(0, "known");
-    // A member writes the commit index with the next entry. Only then does a start without the
-    // others show the write.
+    // A member only persists the commit index with the next entry. Only then does the write show up
+    // after a start without the others.
     machines.write_through(0, "next");
     eventually("the writes are everywhere", || {
         if machines.has(2, "next") {
@@ -482,7 +481,7 @@ fn a_machine_without_a_majority_shows_its_last_state_and_names_who_is_missing() 
             .fails()
             .contains("host-0, host-1 do not answer")
     );
-    // A start in this state goes on to wait for the others, and answers all the same.
+    // A member that starts in this state keeps waiting for the others, but still responds.
     machines.restart(2);
     eventually("it says whom it waits for", || {
         let output = machines.members[2].output();
@@ -813,7 +812,7 @@ fn a_machine_that_starts_alone_runs_its_pods_until_it_hears_of_their_deletion() 
             Err(ran)
         }
     });
-    // A member writes the commit index with the next entry.
+    // A member only persists the commit index with the next entry.
     for name in ["first", "second"] {
         machines.write_through(2, name);
     }

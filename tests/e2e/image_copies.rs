@@ -19,7 +19,7 @@ tests! {
     replicas_of_a_container_image_leave_the_node_without_docker: [Docker, Registry, Members(2)],
 }
 
-/// No registry answers for this name.
+/// An image name whose registry does not respond.
 const IMAGE: &str = "localhost:1/own:1";
 const NAMES: [&[&str]; 3] = [&["--name", "a"], &["--name", "b"], &["--name", "c"]];
 
@@ -27,7 +27,7 @@ fn path(pod: &str) -> String {
     format!("/api/v1/namespaces/default/pods/{pod}")
 }
 
-/// Creates a pod that runs once, with these further fields.
+/// Creates a pod that runs once, with these additional fields.
 fn start(cluster: &Cluster, name: &str, image: &str, mut spec: Value) {
     spec["restartPolicy"] = "Never".into();
     spec["containers"] = json!([{"name": "main", "image": image}]);

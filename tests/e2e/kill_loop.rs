@@ -1,5 +1,5 @@
-//! Killed at random moments under load: every write that was answered is there, and so is every
-//! pod, once.
+//! Kills the member at random moments under load. Every acknowledged write must survive, and every
+//! pod must exist exactly once.
 
 use std::collections::BTreeSet;
 use std::io::Write as _;
@@ -18,7 +18,7 @@ tests! {
 
 /// How often the process is killed.
 const KILLS: usize = 20;
-/// The longest that it lives under load.
+/// The maximum time that the process runs under load before it is killed.
 const LIFE_MAX: Duration = Duration::from_millis(600);
 const WRITERS: u64 = 3;
 pub(crate) const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
@@ -51,7 +51,7 @@ fn a_process_killed_again_and_again_loses_no_answered_write_and_doubles_no_pod()
             .collect();
         let stopping = StopOnDrop(&stop);
         for _ in 0..KILLS {
-            // This sleep waits for nothing: it picks the random moment of the kill.
+            // This sleep is not waiting for anything. It picks the random moment of the kill.
             std::thread::sleep(LIFE_MAX.mul_f64(rng.f64()));
             cluster.signal("KILL");
             cluster.start(&["--listen", &address]);
@@ -87,8 +87,8 @@ impl Drop for StopOnDrop<'_> {
     }
 }
 
-/// Creates objects one after the other until told to stop; returns the names of those that were
-/// answered.
+/// Creates objects one after another until told to stop, and returns the names of those that were
+/// acknowledged.
 pub(crate) fn write(http: &Http, number: &AtomicU64, stop: &AtomicBool) -> Vec<String> {
     let mut answered = Vec::new();
     while !stop.load(Ordering::Relaxed) {

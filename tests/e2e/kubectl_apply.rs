@@ -80,7 +80,7 @@ enum Step {
     Kubectl(&'static str),
     /// Saves these objects as `export.yaml`, with every field. Several become a `List`.
     Export(&'static str),
-    /// Like `Apply`, and the server refuses an object.
+    /// Like `Apply`, but the server rejects an object.
     Refused(&'static str),
 }
 
@@ -234,7 +234,7 @@ fn posted_files_end_where_kubectl_apply_ends() {
     ];
     pair.compare("edited", &[&[first][..], &edits, &[second]].concat());
 
-    // kubectl's record is the same to the byte, so a switch of tools changes no object.
+    // kubectl's record is identical byte for byte, so switching tools changes no object.
     pair.posted.kubectl("apply -f first.yaml");
     assert_eq!(pair.posted.apply(FIRST).matches(" unchanged\n").count(), 4);
     pair.posted.apply(SECOND);

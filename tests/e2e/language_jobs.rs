@@ -1,5 +1,5 @@
-//! Guests in C, Python, Go and Rust that run to their end: arguments, variables, files, exit codes,
-//! and what `why` says about their crashes.
+//! Guests in C, Python, Go and Rust that run to completion: arguments, environment variables,
+//! files, exit codes, and what `why` says about their crashes.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -46,8 +46,8 @@ class Run(exports.Run):
             print(line.strip())
 "#;
 
-/// Its stack is longer than the part of a log that `why` shows, and the names in it look like
-/// errors.
+/// A program whose stack trace is longer than the log excerpt that `why` shows, and contains names
+/// that look like errors.
 const GO: &str = r#"
 package main
 
@@ -110,7 +110,7 @@ fn interfaces() -> PathBuf {
     manifest.with_file_name("src").join("p2/wit")
 }
 
-/// Runs an image to its end; its pod.
+/// Runs an image to completion and returns its pod.
 fn run(cluster: &User, name: &str, phase: &str) -> Value {
     cluster
         .coracle(&[
@@ -154,7 +154,7 @@ fn why_it_crashes(cluster: &User, name: &str) -> String {
     cluster.coracle(&["why", "pod/crash"]).stdout
 }
 
-/// The cause has to end in `quote`, and the excerpt of the log has to show `logged`.
+/// Checks that the cause ends in `quote`, and that the log excerpt contains `logged`.
 #[track_caller]
 fn check_explanation(explanation: &str, quote: &str, logged: &str) {
     let cause = explanation.lines().next().unwrap_or_default();
@@ -276,7 +276,7 @@ fn why_quotes_a_panic_in_rust() {
     let cluster = Embedded::up();
     cluster.write("main.rs", RUST);
     let mut rustc = Command::new("rustc");
-    // The toolchain is the one of the working directory, so the source is named by its whole path.
+    // The working directory selects the toolchain, so name the source by its full path.
     rustc
         .args(["--target", "wasm32-wasip2"])
         .arg(cluster.path("main.rs"))

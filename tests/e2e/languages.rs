@@ -62,7 +62,7 @@ fn the_built_in_module_is_a_build_of_its_source() {
         );
         output.stdout
     };
-    // Panic messages name source files, whose folders differ between machines.
+    // Panic messages name source files, whose directories differ between machines.
     let metadata: Value =
         serde_json::from_slice(&cargo(&["metadata", "--format-version=1"], &[])).expect("JSON");
     let fetched = metadata["packages"]
@@ -164,7 +164,8 @@ fn programs_in_rust_are_served() {
     check_served(&cluster, "rust-http", "Rust");
 }
 
-/// A large image gets a process of its own, whose end also ends the optimising compilation.
+/// A large image gets its own process, so that the optimizing compilation stops when that process
+/// exits.
 fn a_program_in_go_is_served() {
     let cluster = Cluster::up();
     launch(&cluster, "go", "go/main.go");

@@ -1,4 +1,5 @@
-//! Containers' images that no registry has: built on the node, or brought there as a file.
+//! Container images that are in no registry, because they were built on the node or loaded from a
+//! file.
 
 use serde_json::json;
 
@@ -21,7 +22,7 @@ fn up(docker: &Docker) -> Cluster {
     })
 }
 
-/// An image of the Engine, for as long as this is there.
+/// An image in the Engine, which is removed on drop.
 struct Image<'docker> {
     docker: &'docker Docker,
     name: String,

@@ -1,5 +1,5 @@
-//! Three processes that are one cluster, as three machines would be: joining, losing any of them,
-//! and going on.
+//! A cluster of three processes that stand in for three machines: joining, losing any of them, and
+//! carrying on.
 
 use std::collections::BTreeSet;
 use std::io::{BufRead as _, BufReader, Lines};
@@ -27,7 +27,7 @@ tests! {
     the_second_of_two_machines_shows_its_last_state_while_the_first_sleeps: [Kubectl, Members(2)],
 }
 
-/// How many writes are answered before all members are killed.
+/// How many writes are acknowledged before all members are killed.
 const WRITES: usize = 300;
 
 /// A cluster of three processes, all of them voters.
@@ -37,7 +37,7 @@ pub(crate) fn three() -> [Cluster; 3] {
     members
 }
 
-/// Writes through a member until it is answered.
+/// Retries a write through a member until it gets a response.
 fn write_through(cluster: &Cluster, name: &str) {
     let body =
         json!({"kind": "ConfigMap", "apiVersion": "v1", "metadata": {"name": name}}).to_string();
@@ -48,7 +48,7 @@ fn write_through(cluster: &Cluster, name: &str) {
             "application/json",
             body.clone().into_bytes(),
         ) {
-            // An unanswered request may have been written.
+            // An earlier request that got no response may have been written.
             Ok(answer) if matches!(answer.code, 201 | 409) => Ok(()),
             other => Err(other),
         }
@@ -134,7 +134,7 @@ fn items(list: &Value) -> &Vec<Value> {
     list["items"].as_array().expect("a list has items")
 }
 
-/// A `kubectl get -w` of ConfigMaps, which is one stream for as long as its member lives.
+/// A `kubectl get -w` of ConfigMaps, which stays on one stream for as long as its member runs.
 struct Watching {
     kubectl: Child,
     lines: Lines<BufReader<ChildStdout>>,
@@ -188,7 +188,8 @@ fn a_leader_that_is_stopped_is_replaced_and_follows_when_it_goes_on() {
     let next = leader(&members, other);
     assert_ne!(next, stopped);
     members[stopped].tell("CONT");
-    // A read through it sees the writes made while it was stopped: it asks before it answers.
+    // A read through the member sees the writes made while it was stopped, because it catches up
+    // before it responds.
     assert!(config_maps(&members[stopped]).contains("meanwhile"));
     eventually("it follows", || {
         let row = row(&members[one], stopped as u64 + 1);
@@ -330,7 +331,7 @@ fn a_member_that_is_removed_stops_and_what_it_ran_is_replaced() {
 
 fn members_are_removed_until_one_is_left_and_it_goes_on() {
     let mut members = three();
-    // The last two voters decide together that one of them goes.
+    // The last two voters must both agree to remove one of them.
     for gone in [2, 1] {
         members[0]
             .coracle(&["members", "remove", &(gone + 1).to_string()])
@@ -378,7 +379,7 @@ fn a_voter_that_stays_silent_gives_its_vote_to_a_spare() {
             Err(row)
         }
     });
-    // The three that run vote now: the loss of one more is survived.
+    // The three running members are voters now, so the cluster survives losing one more.
     members[1].signal("KILL");
     write_through(&members[0], "two-of-three");
     assert!(config_maps(&spare).contains("two-of-three"));
@@ -491,7 +492,7 @@ fn a_machine_without_the_others_waits_for_them_and_says_so() {
 
 fn the_second_of_two_machines_shows_its_last_state_while_the_first_sleeps() {
     let first = Cluster::up();
-    // It has no vote: two voters survive no more than one.
+    // The second member gets no vote, because two voters tolerate no more failures than one.
     let second = first.joined(&token(&first), &["--name", "second"]);
     write_through(&first, "known");
     eventually("the write is on both", || {

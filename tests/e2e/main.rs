@@ -1,12 +1,12 @@
 //! End to end: the real kubectl and real WebAssembly guests, against the binary or a cluster in
 //! this process.
 //!
-//! The tests have a runner of their own (`harness/suite.rs`), which takes libtest's arguments. Each
-//! module declares its tests in a table, with their requirements. `tests/README.md` says how to
+//! The tests have their own runner (`harness/suite.rs`), which takes libtest's arguments. Each
+//! module declares its tests and their requirements in a table. `tests/README.md` explains how to
 //! write one.
 //!
-//! With the first argument `endure` the program runs no test, but an hour under everything
-//! (`endurance.rs`).
+//! If the first argument is `endure`, the binary runs the hour-long endurance test (`endurance.rs`)
+//! instead.
 
 use std::process::ExitCode;
 

@@ -1,5 +1,5 @@
-//! Whole files: with curl and with `coracle apply`. The YAML reader and writer are compared with
-//! kubectl's.
+//! Applying whole files with curl and with `coracle apply`. The YAML reader and writer are compared
+//! with kubectl's.
 
 use std::process::Command;
 
@@ -235,7 +235,8 @@ fn kubectl_reads_what_the_writer_writes() {
     assert_same(&objects, &read_by_kubectl(&User::new(), &written));
 }
 
-/// `CORACLE_MANIFESTS` names another folder, such as one with the output of `helm template`.
+/// Set `CORACLE_MANIFESTS` to test another directory, such as one with the output of
+/// `helm template`.
 fn real_manifests_are_read_and_written_as_by_kubectl() {
     let own = concat!(env!("CARGO_MANIFEST_DIR"), "/../examples/web");
     let user = User::new();

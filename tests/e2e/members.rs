@@ -1,4 +1,4 @@
-//! Several members in one process, through the addresses of each.
+//! Several members in one process, each reached at its own address.
 
 use crate::harness::{Cluster, Options, eventually};
 use crate::tests;
@@ -149,7 +149,7 @@ fn the_last_running_member_of_a_process_cannot_be_stopped() {
     assert!(cluster.ended().success());
 }
 
-/// The address of each member, as `coracle up` says.
+/// Returns the address of each member, as printed by `coracle up`.
 fn servers(cluster: &Cluster) -> Vec<String> {
     let output = cluster.output();
     let address = |line: &str| {

@@ -1,5 +1,5 @@
-//! Pods that are partly WebAssembly and partly containers: one address, one loopback, the same
-//! volumes.
+//! Pods that mix WebAssembly and containers, which share one address, one loopback interface and
+//! the same volumes.
 
 use serde_json::{Value, json};
 
@@ -16,7 +16,7 @@ tests! {
     no_mount_shows_the_data_directory_or_the_kubeconfig_and_claims_work: [Docker],
 }
 
-/// An image with a program that talks in datagrams.
+/// An image with a program that sends and receives datagrams.
 const IMAGE: &str = "coracle.test/datagrams:1";
 /// The Docker container's script. It reads a guest's file, calls two guests, and answers two others
 /// on the pod's loopback.
@@ -96,7 +96,7 @@ fn ready(cluster: &User, containers: &[(&str, u32)]) -> Value {
     )
 }
 
-/// Has another pod ask the guest that listens, at the pod's address.
+/// Makes another pod call the listening guest at the pod's address.
 #[track_caller]
 fn answers(cluster: &User, asker: &str, address: &str) {
     let ask = json!({"name": "main", "image": "test/sockets:v1", "args": ["insist", format!("{address}:7000"), "hello"]});
@@ -166,13 +166,13 @@ fn webassembly_and_containers_of_one_pod_share_its_address_its_loopback_and_its_
     assert!(page.ends_with("\r\n\r\nfrom the container\n"), "{page}");
     drop(forward);
 
-    // Containers outlive the process, and guests begin again beside them.
+    // Containers outlive the process, and the guests restart next to them.
     cluster.signal("KILL");
     cluster.start(&["--docker", "/var/run/docker.sock"]);
     ready(&cluster, &[("app", 1), ("side", 0)]);
     answers(&cluster, "second", address);
 
-    // With its sandbox all of the pod loses the network, and begins again.
+    // When the sandbox dies, the whole pod loses its network and restarts.
     docker
         .run(&["kill", &docker.containers("coracle.dev/sandbox").remove(0)])
         .ok();
@@ -224,7 +224,8 @@ fn a_guest_sees_the_folder_of_the_node_that_its_pod_names_and_no_socket() {
     );
 }
 
-/// Names each file that it can read, renames a folder above the data, and writes to a claim's file.
+/// A script that lists each file that it can read, renames a directory above the data, and writes
+/// to a claim's file.
 const LOOKS: &str = r#"cd "/host$0"; for file in note "$1/admin.token" "$2"; do test -s "$file" && echo "sees $file"; done
     busybox mv "/host$0" "/host$0.moved" 2>/dev/null && echo moved; test -d /host/proc/1 && echo "sees /proc"; echo line >>/db"#;
 

@@ -1,4 +1,4 @@
-//! Outside names through a real resolver, and Services and Ingresses that are invalid or lead
+//! External names through a real resolver, and Services and Ingresses that are invalid or lead
 //! nowhere.
 
 use std::collections::BTreeMap;
@@ -24,8 +24,8 @@ const SERVFAIL: u8 = 2;
 const NXDOMAIN: u8 = 3;
 const OUTSIDE: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 53);
 
-/// A resolver of the test's own. `NAME.example` has an address, `silent.NAME.example` is never
-/// answered, `garbage.example` with bytes that are no answer, and all else is not there.
+/// A test resolver. `NAME.example` has an address, `silent.NAME.example` gets no response,
+/// `garbage.example` gets invalid bytes, and all other names do not exist.
 struct Resolver {
     address: SocketAddr,
     asked: Arc<Mutex<BTreeMap<String, usize>>>,
@@ -75,7 +75,7 @@ impl Resolver {
         }
     }
 
-    /// How often it was asked for a name.
+    /// Returns how often a name was queried.
     fn asked(&self, name: &str) -> usize {
         self.asked
             .lock()
@@ -85,7 +85,7 @@ impl Resolver {
             .unwrap_or_default()
     }
 
-    /// How many names that begin so it was asked for.
+    /// Returns how many names with this prefix were queried.
     fn names(&self, prefix: &str) -> usize {
         self.asked
             .lock()
@@ -117,7 +117,7 @@ fn name_in(packet: &[u8]) -> String {
     labels.join(".")
 }
 
-/// The answer: an address for a minute, or that there is no such name.
+/// Builds a response with an address that is valid for a minute, or with NXDOMAIN.
 fn answer_to(question: &[u8], is_there: bool) -> Vec<u8> {
     let mut end = 12;
     while question.get(end).is_some_and(|length| *length > 0) {
@@ -147,7 +147,7 @@ fn answer_to(question: &[u8], is_there: bool) -> Vec<u8> {
     answer
 }
 
-/// A question for an address, with this number.
+/// Builds an address query with this ID.
 fn question(id: u16, name: &str) -> Vec<u8> {
     let mut packet = id.to_be_bytes().to_vec();
     packet.extend_from_slice(&[1, 0, 0, 1, 0, 0, 0, 0, 0, 0]);
@@ -167,7 +167,7 @@ fn socket() -> UdpSocket {
     socket
 }
 
-/// The code of the answer, and the address in it.
+/// Returns the response code and the address in the response.
 #[track_caller]
 fn ask(server: SocketAddr, name: &str) -> (u8, Option<Ipv4Addr>) {
     let socket = socket();
@@ -217,8 +217,8 @@ fn names_from_outside_are_asked_for_once_and_a_resolver_that_is_gone_harms_nobod
     );
     assert_eq!(ask(server, "garbage.example"), (SERVFAIL, None));
     inside();
-    // More unanswered queries than the bound allows: each fails, most at once, and names of the
-    // cluster are answered.
+    // Send more unanswered queries than the limit allows. Each fails, most of them immediately, and
+    // cluster names still resolve.
     let asking = socket();
     for number in 0..800_u16 {
         asking
@@ -278,7 +278,7 @@ fn service(name: &str, spec: Value) -> Value {
     json!({"kind": "Service", "apiVersion": "v1", "metadata": {"name": name}, "spec": spec})
 }
 
-/// The fields of a refusal, and its message.
+/// Returns the fields that a rejection names, and its message.
 #[track_caller]
 fn refused(cluster: &User, path: &str, body: &Value, expected: Expect) {
     let answer = cluster.http().json("POST", path, body);
@@ -383,7 +383,7 @@ fn services_that_cannot_be(cluster: &User) {
         404,
         "nothing was written"
     );
-    // The port of a refused Service stays free.
+    // The port of a rejected Service stays free.
     assert_eq!(
         cluster
             .http()
@@ -436,7 +436,8 @@ fn ingresses_that_cannot_be(cluster: &User) {
             FieldValueRequired spec.rules[0].http.paths[0].pathType: Required value: pathType must be specified
         "]],
     );
-    // A regular expression where others take one is a prefix here, and its Ingress is told so.
+    // Other controllers treat this path as a regular expression. Here it is a prefix, and the
+    // Ingress is notified of that.
     let expression = rule("/(a|b", json!("ImplementationSpecific"));
     assert_eq!(
         cluster.http().json("POST", INGRESSES, &expression).code,
@@ -470,7 +471,8 @@ fn a_service_without_endpoints_refuses(cluster: &Embedded) {
             curl.args(["-s", "--max-time", "20", &page]);
             curl
         });
-        // 7, 52 and 56: not connected, no answer, reset; 28 would be silence.
+        // curl's codes 7, 52 and 56 mean not connected, empty reply and reset. 28 would be a
+        // timeout.
         if matches!(ran.code, Some(7 | 52 | 56)) {
             Ok(())
         } else {

@@ -1,5 +1,5 @@
-//! The ways to a pod: a Service by its name from inside other pods, and `kubectl port-forward` from
-//! the machine.
+//! Reaching a pod: by Service name from other pods, and with `kubectl port-forward` from the
+//! machine.
 
 use std::io::{BufRead as _, BufReader};
 use std::process::{Child, Stdio};
@@ -14,8 +14,8 @@ tests! {
 }
 
 const NODE_PORT: u16 = 30983;
-/// Two pods that are Ready behind `web`, a third that never is, and a page that asks others through
-/// a node port.
+/// Two Ready pods behind `web`, a third that never becomes Ready, and a page behind a node port
+/// that calls other Services.
 const APPLICATION: &str = "
 apiVersion: v1
 kind: ConfigMap
@@ -137,7 +137,7 @@ fn sorted(lines: &str) -> String {
     lines.join("\n") + "\n"
 }
 
-/// A `kubectl port-forward` that listens; it ends with the value.
+/// A listening `kubectl port-forward`, which is killed on drop.
 pub(crate) struct Forward {
     process: Child,
     pub(crate) address: String,

@@ -18,8 +18,8 @@ tests! {
     the_certificate_has_the_host_name_and_gets_further_names_at_a_later_start: [Kubectl, Program("uname")],
 }
 
-/// A proxy that answers plain requests itself and refuses tunnels. Returns its URL, and the first
-/// lines of the requests.
+/// Starts a proxy that responds to plain requests itself and rejects tunnels. Returns its URL, and
+/// the first line of each request.
 fn proxy() -> (String, Arc<Mutex<String>>) {
     let listener = TcpListener::bind("127.0.0.1:0").expect("there is a free port");
     let url = format!("http://{}", listener.local_addr().expect("it listens"));
@@ -135,7 +135,7 @@ fn pulls_webhooks_and_guests_go_through_the_proxy_but_not_to_the_machine_itself(
 const MODULE: &[u8] =
     b"\0asm\x01\0\0\0\x01\x04\x01\x60\0\0\x03\x02\x01\0\x07\x0a\x01\x06_start\0\0\x0a\x04\x01\x02\0\x0b";
 
-/// A certificate for 127.0.0.1 that is its own signer.
+/// Returns a self-signed certificate for 127.0.0.1.
 fn self_signed(is_ca: rcgen::IsCa) -> rcgen::CertifiedKey<rcgen::KeyPair> {
     let signing_key =
         rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key is made");
@@ -148,8 +148,8 @@ fn self_signed(is_ca: rcgen::IsCa) -> rcgen::CertifiedKey<rcgen::KeyPair> {
     }
 }
 
-/// A registry over HTTPS whose one image is below `root`. With `client` it wants that certificate.
-/// Returns its host.
+/// Starts an HTTPS registry with one image under `root`, and returns its host. With `client`, it
+/// requires that client certificate.
 #[expect(
     deprecated,
     reason = "ring stays the provider: see docs/design/dependencies.md"
@@ -284,7 +284,7 @@ fn the_certificate_has_the_host_name_and_gets_further_names_at_a_later_start() {
         ..Options::default()
     });
     let as_name = |name: &str| format!("--tls-server-name {name} get --raw /version");
-    // A host name that is no DNS name cannot be in a certificate.
+    // A host name that is not a valid DNS name cannot be in a certificate.
     if rustls::pki_types::DnsName::try_from(host.as_str()).is_ok() {
         cluster.kubectl(&as_name(&host));
     }

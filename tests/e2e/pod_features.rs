@@ -34,7 +34,7 @@ fn a_resize_reaches_the_cgroups_of_the_containers_and_of_their_pod() {
         "coracle_pod_{}.slice",
         ready["metadata"]["uid"].as_str().unwrap().replace('-', "_")
     );
-    // The first number of a file of cgroup version 1 or 2.
+    // Reads the first number of a cgroup v1 or v2 file.
     let of_pod = |controller: &str, old: &str, new: &str| -> Option<u64> {
         let root = Path::new("/sys/fs/cgroup");
         let files = [
@@ -91,7 +91,7 @@ fn a_container_and_a_guest_read_an_image_volume_and_cannot_write_it() {
     let script = "test ! -e /files/.dockerenv && /files/bin/busybox touch /files/new";
     create(&cluster, &pod("container", script, &spec, &mounts));
 
-    // The write ends the guest with 45, and a failed read with 44.
+    // The guest exits with 45 at the write, and with 44 if a read fails.
     registry
         .push(
             "reader:1",

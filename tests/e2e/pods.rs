@@ -1,5 +1,5 @@
-//! Pods of every kind of life: those that end, those that wait for each other, those that cannot
-//! start, and why.
+//! Pod lifecycles: pods that terminate, pods that wait for each other, and pods that cannot start,
+//! with the reasons.
 
 use expect_test::expect;
 use serde_json::{Value, json};
@@ -29,7 +29,7 @@ metadata: {name: keys}
 stringData: {key: hush}
 ";
 
-/// A pod of one container, with the rest of its spec and of its container as JSON.
+/// Returns a pod with one container. `spec` and `container` hold additional fields.
 fn pod(name: &str, image: &str, spec: &Value, container: &Value) -> Value {
     let mut main = json!({"name": "main", "image": image});
     merge(&mut main, container);
@@ -98,7 +98,7 @@ fn row(cluster: &User, pod: &str) -> String {
     Mask::new().apply(&cluster.kubectl(&format!("get pod {pod} --no-headers")))
 }
 
-/// The Events of a pod, with their reasons and messages, a line each.
+/// Returns the reasons and messages of a pod's Events, one per line.
 #[track_caller]
 fn events(cluster: &User, pod: &str) -> String {
     let list = cluster.get(&format!(
@@ -118,7 +118,7 @@ fn events(cluster: &User, pod: &str) -> String {
     events.into_iter().map(line).collect()
 }
 
-/// The same once they contain this text, because Events lag.
+/// Returns a pod's Events once they contain this text, because Events lag.
 #[track_caller]
 fn events_until(cluster: &User, pod: &str, text: &str) -> String {
     eventually(&format!("the Events of {pod} tell of {text}"), || {
@@ -132,7 +132,7 @@ fn events_until(cluster: &User, pod: &str, text: &str) -> String {
 }
 
 fn pods_end_wait_and_are_told_things_as_in_kubernetes() {
-    // In a process of its own, whose memory is looked at.
+    // Use a separate process, because the test checks its memory.
     let cluster = Cluster::with(&Options {
         memory: true,
         ..Options::default()
@@ -401,7 +401,7 @@ fn memory_is_limited(cluster: &Cluster) {
     );
 }
 
-/// A module of one page that takes fourteen mebibytes more and stays.
+/// Runs a one-page module that allocates another 14 MiB and keeps running.
 fn a_guest_just_under_its_limit_runs_on() {
     // The process is new, so no earlier pod returns memory during the measurement.
     let cluster = &Cluster::up();

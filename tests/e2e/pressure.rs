@@ -1,4 +1,5 @@
-//! A machine that runs short: pods end, the Node says why, and the member lives.
+//! A machine under resource pressure: pods are terminated, the Node reports why, and the member
+//! survives.
 
 use serde_json::{Value, json};
 
@@ -140,8 +141,8 @@ fn a_member_in_a_cgroup_refuses_an_image_that_it_lacks_the_memory_to_compile() {
     assert_eq!(cluster.has_ended(), None);
 }
 
-/// Those comparisons kept dozens of threads busy, and the heap of each grew with the number of
-/// images.
+/// Regression test: comparing all images on each import kept dozens of threads busy, and each
+/// thread's heap grew with the number of images.
 fn an_import_does_not_make_the_node_look_at_all_its_other_images() {
     const IMPORTS: u32 = 30;
     let cluster = Cluster::up();
@@ -186,7 +187,7 @@ fn a_short_disk_loses_compiled_code_and_the_pod_with_files_and_the_node_says_so(
             .contains("low on resource: ephemeral-storage"),
         "{writer}"
     );
-    // A node that still starts its pods keeps all images, so the first round may remove none.
+    // A node that is still starting its pods keeps all images, so the first round may remove none.
     eventually("the unused image has lost its compiled code", || {
         let details = cluster.coracle(&["image", "inspect", "unused"]).ok();
         if details.contains("Compiled:        not yet") {

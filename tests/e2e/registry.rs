@@ -1,5 +1,5 @@
-//! Images of registries, open and private: the guide's new version that the cluster may not pull at
-//! first.
+//! Images from public and private registries, including the guide's new version, which the cluster
+//! is not allowed to pull at first.
 
 use coracle::Registries;
 use serde_json::json;
@@ -14,7 +14,7 @@ tests! {
     an_image_that_is_not_there_is_not_found: [Registry],
 }
 
-/// A program that says its version and stays.
+/// Returns a program that prints its version and keeps running.
 fn version(version: &str) -> String {
     Guest::new()
         .print(&format!("express {version} runs\n"))

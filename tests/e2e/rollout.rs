@@ -1,5 +1,5 @@
-//! Rolling updates: a Service's clients do not notice one, and `kubectl rollout` drives those of
-//! each kind.
+//! Rolling updates: a Service's clients do not notice them, and `kubectl rollout` works for each
+//! kind.
 
 use crate::harness::{Client, Connections, Embedded, Load};
 use crate::tests;

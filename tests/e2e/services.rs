@@ -1,5 +1,5 @@
-//! Ways in from outside and the cluster's own names: load balancers, DNS, Ingresses, and policies
-//! that close some of them.
+//! Traffic from outside and cluster names: load balancers, DNS, Ingresses, and policies that block
+//! some of them.
 
 use std::io::{Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
@@ -17,7 +17,7 @@ tests! {
     services_are_reached_by_load_balancers_dns_and_ingresses_as_policies_allow: [Kubectl, Program("curl")],
 }
 
-/// A pod that serves, one that asks it (`/fetch?NAME`), and Services for them.
+/// Returns a server pod, a pod that calls it (`/fetch?NAME`), and Services for both.
 fn application(balanced: u16, asking: u16) -> String {
     format!(
         "
@@ -89,7 +89,7 @@ spec:
     )
 }
 
-/// Where the load balancers and the Ingresses are, at the address of the cluster.
+/// The ports of the load balancers and Ingresses, on the cluster's address.
 const BALANCED: u16 = 20_080;
 const ASKING: u16 = 20_081;
 const HTTP: u16 = 20_082;
@@ -124,7 +124,7 @@ fn half_sent_requests_from_one_address_do_not_block_a_port_of_a_service() {
         .map(|_| send("GET / HTTP/1.1\r\nhost: w"))
         .collect();
 
-    // This client has even the same address. The pod itself would wait 75 seconds for the others.
+    // This client even has the same address. The pod itself would wait 75 seconds for the others.
     let mut client = send("GET / HTTP/1.1\r\nhost: web\r\nconnection: close\r\n\r\n");
     client
         .set_read_timeout(Some(Duration::from_secs(40)))
@@ -167,7 +167,7 @@ fn load_balancers_have_the_nodes_addresses(cluster: &Embedded) {
     cluster.kubectl("delete service second");
 }
 
-/// A question, as bytes.
+/// Encodes a DNS query.
 fn question(name: &str, kind: u8) -> Vec<u8> {
     let mut packet = vec![0, 7, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
     for label in name.split('.') {
@@ -178,8 +178,8 @@ fn question(name: &str, kind: u8) -> Vec<u8> {
     packet
 }
 
-/// The code of an answer, how many records it has, and its last four bytes: an address, where it is
-/// an answer with one.
+/// Returns a DNS response's code, its number of records, and its last four bytes, which are an
+/// address if the response has one.
 fn read_answer(packet: &[u8]) -> (u8, u16, Ipv4Addr) {
     assert!(
         packet.len() > 12 && packet[..2] == [0, 7] && packet[2] & 0x80 != 0,

@@ -119,7 +119,7 @@ fn a_command_runs_in_a_container_with_its_input_its_output_and_its_exit_code() {
     assert!(refused.contains("resource \"pods/exec\""), "{refused}");
 }
 
-/// As kubectl did before 1.31.
+/// Uses SPDY, as kubectl did before 1.31.
 fn over_spdy(cluster: &User) {
     let environment = [("KUBECTL_REMOTE_COMMAND_WEBSOCKETS", "false")];
     let said = cluster.run_with(
@@ -165,7 +165,7 @@ fn who_is_attached_writes_what_the_container_reads() {
             "wait --for=condition=Ready pod/{name} --timeout=30s"
         ));
     }
-    // With `stdinOnce`, the program's input ends with its first client's.
+    // With `stdinOnce`, the program's stdin closes with that of its first client.
     let attached = cluster.run_with(&["attach", "-i", "once"], &[], Some("hello\n"));
     assert!(attached.ok().contains("hello"));
     cluster.wait(
@@ -173,7 +173,7 @@ fn who_is_attached_writes_what_the_container_reads() {
         "/api/v1/namespaces/default/pods/once",
         |pod| pod["status"]["phase"] == "Succeeded",
     );
-    // This one waits for the next.
+    // This container waits for the next client instead.
     for (said, all) in [("one\n", "one\n"), ("two\n", "one\ntwo\n")] {
         cluster
             .run_with(&["attach", "-i", "open"], &[], Some(said))

@@ -1,5 +1,5 @@
-//! Follows the guides that need only a shell, word for word. Each machine of a guide is a host with
-//! a home of its own.
+//! Follows the shell-only guides word for word. Each machine in a guide is a host with its own home
+//! directory.
 
 use std::process::Command;
 
@@ -11,7 +11,7 @@ tests! {
     the_guide_to_yaml_over_http_holds: [Namespaces, Program("curl")],
 }
 
-/// The prompts' names. An empty prompt and all files belong to the first.
+/// The machine names in the prompts. An empty prompt and all files belong to the first.
 const NAMES: [&str; 3] = ["desk", "laptop", "kitchen"];
 /// A reader repeats these commands until the cluster has done its work.
 const REPEATED: [&str; 5] = [
@@ -56,8 +56,8 @@ impl Drop for Machines {
     }
 }
 
-/// Whether the output is the guide's, in which three dots stand for any text. Only a command with
-/// curl's error may fail.
+/// Returns whether the output matches the guide's, in which three dots stand for any text. A
+/// command may only fail if the guide shows a curl error.
 fn shows(ran: &Ran, expected: &str) -> bool {
     let words = |text: &str| format!("^{}$", text.split_whitespace().collect::<String>());
     let fails = expected.contains("curl: (");

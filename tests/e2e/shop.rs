@@ -88,7 +88,7 @@ fn python_rule() -> Vec<u8> {
     fs::read(file).expect("the rule is built")
 }
 
-/// The shop's process, its address, and the folder of its temporary files.
+/// The shop's process, its address, and the directory of its temporary files.
 struct Shop(Child, String, tempfile::TempDir);
 
 impl Shop {
@@ -125,7 +125,7 @@ impl Shop {
         image.unwrap_or_else(|| panic!("{answer}")).to_owned()
     }
 
-    /// The code and the body of an answer, as in `200 text`.
+    /// Returns the code and body of a response, as in `200 text`.
     fn ask(&self, request: &str, body: &[u8]) -> String {
         let mut stream = TcpStream::connect(&self.1).expect("the shop listens");
         let mut answer = String::new();
@@ -183,7 +183,7 @@ fn the_shop_updates_a_rule_under_load_and_an_endless_rule_hurts_only_itself() {
                 for _ in (0..most).take_while(|_| !is_over.load(Ordering::SeqCst)) {
                     answers.push(shop.ask(path, b""));
                     answers.dedup();
-                    // The load leaves the processors to the compiler.
+                    // Throttle the load to leave the CPUs to the compiler.
                     std::thread::sleep(std::time::Duration::from_millis(20));
                 }
                 answers

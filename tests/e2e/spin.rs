@@ -132,7 +132,7 @@ source = "service.wasm"
 allowed_outbound_hosts = ["http://self"]
 "#;
 
-/// A line for each path, with the answer of a Service through the API's proxy.
+/// Returns one line per path, with the Service's response through the API server's proxy.
 fn answers(cluster: &User, service: &str, paths: &[&str]) -> String {
     let get = |path: &str| {
         cluster.http().get(&format!(

@@ -229,7 +229,7 @@ fn a_new_toleration_comes_with_a_note_about_the_pods_that_exist() {
 
 fn commands_find_a_cluster_by_its_data_directory_when_its_context_is_gone() {
     let mut cluster = Cluster::up();
-    // The commands below name no directory, so the data has to be in its usual place.
+    // The commands below name no directory, so the data has to be in the default one.
     use_by_default(&cluster, &cluster);
     cluster.write("kubeconfig", "apiVersion: v1\nkind: Config\n");
     assert!(cluster.coracle(&["members"]).ok().contains("leader"));

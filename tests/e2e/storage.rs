@@ -22,7 +22,7 @@ tests! {
 const CLAIM: &str = "{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: data}, \
                      spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}}";
 
-/// Makes the folder `seen` in its first mount, and exits with WASI's error number.
+/// Creates the directory `seen` in its first mount, and exits with WASI's error number.
 const MARKER: &str = r#"(module
     (import "wasi_snapshot_preview1" "path_create_directory" (func $make (param i32 i32 i32) (result i32)))
     (import "wasi_snapshot_preview1" "proc_exit" (func $exit (param i32)))
@@ -127,8 +127,8 @@ fn the_files_of_a_deleted_claim_do_not_return_after_a_power_cut() {
     assert!(left.is_empty(), "{left:?}");
 }
 
-/// Runs the image `marker` with this mount of the claim, and returns its container's state once it
-/// has ended or been refused.
+/// Runs the `marker` image with this mount of the claim, and returns the container's state once it
+/// has terminated or been rejected.
 fn marker_state(cluster: &Cluster, name: &str, sub_path: &str) -> Value {
     let mut spec = mounting("marker", false);
     spec["restartPolicy"] = "Never".into();
@@ -186,7 +186,8 @@ fn a_sub_path_that_leaves_its_volume_is_a_configuration_error() {
     assert_eq!(marker_state(&cluster, "outside", "out")["waiting"], waiting);
 }
 
-/// Creates the claim `default/data` and the pod `default/db` on a node, and waits for the folder.
+/// Creates the claim `default/data` and the pod `default/db` on a node, and waits for the volume's
+/// directory.
 fn claim_on(cluster: &Cluster, node: &str) -> PathBuf {
     let mut spec = mounting("absent", false);
     spec["containers"][0]["imagePullPolicy"] = "Never".into();
@@ -212,7 +213,7 @@ fn commands_name_the_claims_and_pods_that_they_put_at_risk() {
     ]);
     let volume = format!("default/data ({})", claim_on(&first, "third").display());
     third.tell("STOP");
-    // A copy of a member's directory stands for a survivor.
+    // A copy of a member's directory plays the survivor.
     first.signal("INT");
     let mut copy = std::process::Command::new("cp");
     copy.arg("-a")

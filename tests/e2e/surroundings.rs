@@ -11,9 +11,10 @@ tests! {
     the_clusters_dns_follows_the_machines_name_server: [Namespaces, Program("dig"), Program("dnsmasq")],
 }
 
-/// The program, with a wall clock that is off by the text in the file `clock`, such as `+2h`.
+/// Returns a command for the binary whose wall clock is shifted by the offset in the file `clock`,
+/// such as `+2h`.
 pub(crate) fn with_clock(cluster: &Cluster, offset: &str) -> Command {
-    // The wrapper passes no signal on, so it only names its library.
+    // The wrapper does not forward signals, so only use it to find its library.
     let library = Command::new("faketime")
         .args(["-m", "-f", "+0", "printenv", "LD_PRELOAD"])
         .output()
@@ -74,7 +75,7 @@ fn a_cluster_from_a_wrong_year_works_and_renews_its_tokens_when_the_clock_jumps(
     cluster.kubectl(r#"run bounded --image=reader:1 --overrides={"spec":{"activeDeadlineSeconds":3600,"terminationGracePeriodSeconds":0}}"#);
     cluster.kubectl("wait --for=condition=Ready pod --all --timeout=60s");
     let evening = eventually("the pod has a token", || token_of(&cluster, "reader"));
-    // A machine's monotonic clock stands still while it sleeps.
+    // A machine's monotonic clock stands still while it is suspended.
     cluster.write("clock", "+9h");
     let morning = eventually("the pod has a new token", || {
         token_of(&cluster, "reader")
@@ -92,7 +93,7 @@ fn the_clusters_dns_follows_the_machines_name_server() {
     let mut cluster = Cluster::elsewhere();
     let inner = program(cluster.directory());
     let mut outer = Command::new("sh");
-    // `ip netns exec` gives the program mounts of its own.
+    // `ip netns exec` gives the program its own mount namespace.
     outer
         .args([
             "-c",

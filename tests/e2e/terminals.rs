@@ -1,5 +1,5 @@
-//! `kubectl run -it`, `exec -it` and `attach -it` of WebAssembly containers, on a terminal that the
-//! program `script` makes.
+//! `kubectl run -it`, `exec -it` and `attach -it` for WebAssembly containers, on a terminal
+//! provided by `script`.
 
 use std::fs;
 use std::io::Write as _;
@@ -27,7 +27,7 @@ impl Typist {
             "screen-{}",
             arguments.replace([' ', '/', ':'], "-")
         ));
-        // Its environment is that of every other kubectl here.
+        // Use the same environment as every other kubectl here.
         let kubectl = cluster.kubectl_command(&[]);
         let mut terminal = Command::new("script");
         terminal

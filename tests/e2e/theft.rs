@@ -1,5 +1,5 @@
-//! A machine or a credential gets into the wrong hands: revocations, and the replacement of the
-//! cluster's keys.
+//! A machine or a credential falls into the wrong hands: revocation, and replacing the cluster's
+//! keys.
 
 use std::fs;
 use std::io::{BufRead as _, BufReader};
@@ -53,7 +53,7 @@ fn check_unauthorized(ran: Ran) {
     assert!(refusal.contains("You must be logged in"), "{refusal}");
 }
 
-/// An open watch. It ends with the value.
+/// An open watch, which is killed on drop.
 struct Watch(Child);
 
 impl Watch {
@@ -250,7 +250,7 @@ fn nothing_on_the_disk_of_a_removed_machine_opens_the_cluster_with_new_keys() {
     thief.kill();
     desk.coracle(&["members", "remove", "third"]).ok();
 
-    // The thief makes the disk a cluster of its own, and lets that sign with the stolen keys.
+    // The thief turns the disk into a separate cluster, and uses it to sign with the stolen keys.
     thief
         .coracle(&[
             "recover",
@@ -302,7 +302,7 @@ fn nothing_on_the_disk_of_a_removed_machine_opens_the_cluster_with_new_keys() {
         "{replaced}"
     );
     watch.until_ended();
-    // The member that wakes has this write before it has the new keys.
+    // The member that wakes up receives this write before it has the new keys.
     let door =
         json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "door"}}).to_string();
     let written = std::thread::scope(|scope| {
@@ -338,7 +338,7 @@ fn nothing_on_the_disk_of_a_removed_machine_opens_the_cluster_with_new_keys() {
         }
         read_secret(member, &forged, &[]).fails();
     }
-    // The first part of a token is public, so the thief can give an old secret the new authority's
+    // The first part of a token is public, so the thief can combine an old secret with the new CA's
     // hash.
     let new = token(&desk);
     let (_, secret) = join_token.split_once("::").expect("a token has two parts");
@@ -348,7 +348,7 @@ fn nothing_on_the_disk_of_a_removed_machine_opens_the_cluster_with_new_keys() {
     }
 }
 
-/// The last line of a pod that prints its token again and again.
+/// Returns the last line of a pod that keeps printing its token.
 pub(crate) fn token_of(cluster: &Cluster, pod: &str) -> Result<String, Ran> {
     let ran = cluster.coracle(&["logs", pod, "--tail=2"]);
     let whole = ran
@@ -384,7 +384,7 @@ fn pods_members_and_backups_carry_on_with_new_keys() {
         );
         eventually("the pod runs", || token_of(&desk, name));
     }
-    // A program reads its authority once, and its token again and again.
+    // A program reads its CA once, but rereads its token.
     let first = desk.path("first");
     let remote = Cluster::elsewhere();
     fs::copy(desk.kubeconfig(), &first).expect("it is copied");
@@ -398,7 +398,7 @@ fn pods_members_and_backups_carry_on_with_new_keys() {
         remote.coracle(&["keys", "replace"]).ok();
     }
     read_secret(&desk, &remote.kubeconfig(), &[]).ok();
-    // The command with which it once joined still starts it.
+    // The command that it originally joined with still starts it.
     laptop.run_program(
         program(laptop.directory()),
         &["join", &desk.address(), "--token", &invitation],

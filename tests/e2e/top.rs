@@ -16,10 +16,10 @@ tests! {
 /// A program that does nothing but compute.
 const SPIN: &str = r#"(module (memory (export "memory") 1) (func (export "_start") (loop $for_ever br $for_ever)))"#;
 
-/// A first rate takes three heartbeats, and a node sends four in each grace.
+/// The first rate takes three heartbeats, and a node sends four per grace period.
 const QUICK_HEARTBEATS: [&str; 2] = ["--node-grace", "8s"];
 
-/// The processor and memory of the line of this name, in thousandths of a core and in MiB.
+/// Returns the CPU and memory in the row with this name, in millicores and MiB.
 fn used(cluster: &User, what: &str, name: &str) -> Result<(u64, u64), String> {
     let ran = cluster.run(&["top", what, "--no-headers"]);
     let line = ran
@@ -37,10 +37,11 @@ fn used(cluster: &User, what: &str, name: &str) -> Result<(u64, u64), String> {
         .ok_or_else(|| format!("{ran:?}"))
 }
 
-/// Waits until a pod uses its limit, 300 thousandths of a core.
+/// Waits until a pod uses its limit of 300 millicores.
 #[track_caller]
 fn at_its_limit(cluster: &User, pod: &str) -> u64 {
-    // Over a window in which it began it used less; how exact the limit is, is measured elsewhere.
+    // The pod uses less in the window in which it started. The limit's accuracy is measured
+    // elsewhere.
     let (_, memory) = eventually(&format!("{pod} uses what it may"), || {
         match used(cluster, "pod", pod) {
             Ok((cpu @ 240..=360, memory)) => Ok((cpu, memory)),

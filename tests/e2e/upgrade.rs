@@ -1,7 +1,7 @@
-//! An upgrade of a running cluster: one machine after the other comes back as the next version,
-//! while clients write and pods run.
+//! Upgrades a running cluster. One machine after another restarts with the next version, while
+//! clients write and pods run.
 //!
-//! The earlier version is this program at a lower feature level, or the real one that
+//! The earlier version is this binary at a lower feature level, or the real one that
 //! `CORACLE_TESTS_EARLIER` names.
 
 use std::collections::BTreeSet;
@@ -21,7 +21,7 @@ tests! {
     machines_of_two_versions_are_one_cluster_until_all_are_upgraded: [Members(3)],
 }
 
-/// `scripts/record-release.sh` made their archives.
+/// The earlier releases, whose archives `scripts/record-release.sh` created.
 const RELEASES: [&str; 1] = ["0.1.0"];
 const MEMBERS: &str = "/coracle/v1/members";
 

@@ -1,4 +1,4 @@
-//! The files of claims in backups, and on their way to another node.
+//! The files of claims, in backups and when they move to another node.
 
 use std::fs;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _, PermissionsExt as _, symlink};
@@ -22,7 +22,7 @@ const POD: &str = "/api/v1/namespaces/default/pods/db-0";
 const CLAIM: &str = "{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: data, \
                      annotations: {volume.kubernetes.io/selected-node: c}}, \
                      spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}}";
-/// Several pieces of a backup and of an upload.
+/// Large enough to span several chunks of a backup and of an upload.
 const LARGE_BYTES: usize = 3 << 20;
 /// The hole at the start of a sparse file.
 const HOLE_BYTES: u64 = 64 << 20;
@@ -71,7 +71,7 @@ fn fill(members: [Cluster; 3]) -> [Cluster; 3] {
     members
 }
 
-/// A path that is too long for a plain header of tar.
+/// Returns a path that is too long for a plain tar header.
 fn deep() -> String {
     format!("{0}/{0}", "long".repeat(40))
 }
@@ -220,7 +220,7 @@ fn a_claim_moves_between_workers_and_a_full_member_and_ends_with_its_folder() {
 fn a_move_that_loses_either_machine_loses_no_file() {
     let [a, mut b, mut c] = with_claim();
     let name = volume(&a)["metadata"]["name"].as_str().unwrap().to_owned();
-    // The order alone, as after a command that was interrupted.
+    // Write only the move request, as an interrupted command would.
     let order = |id: &str| {
         let order = json!({"id": id, "to": "b", "restores": false, "force": false});
         eventually("the order is written", || {
@@ -250,7 +250,7 @@ fn a_move_that_loses_either_machine_loses_no_file() {
     a.coracle(&["volume", "cancel", "data"]).ok();
     b.start(&[]);
 
-    // The copy takes long enough for a kill in its middle.
+    // The copy takes long enough to kill the member in the middle of it.
     let old = folder(&a);
     fs::write(old.join("zeros"), vec![0; 256 << 20]).unwrap();
     let staged = b

@@ -1,5 +1,5 @@
-//! Containers of a process that may not change its machine's network: a helper on Docker Engine
-//! does it, and goes with the process.
+//! Containers of a process that may not configure its machine's network. A helper on Docker Engine
+//! does that instead, and exits with the process.
 
 use std::process::Command;
 
@@ -29,7 +29,7 @@ spec: {terminationGracePeriodSeconds: 1, containers: [
   {name: main, image: coracle.test/busybox:1, command: [sleep, '100000']}]}
 ";
 
-/// The program with all rights of root's but the one to change networks.
+/// Returns a command for the binary with all of root's capabilities except network administration.
 fn unprivileged(cluster: &Cluster) -> Command {
     let program = program(cluster.directory());
     let mut command = Command::new("setpriv");

@@ -1,4 +1,5 @@
-//! Members that joined with `--worker`: their pods work fully, and their disks open nothing.
+//! Members that joined with `--worker`. Their pods are fully functional, and their disks give no
+//! access to the cluster.
 
 use std::fs;
 
@@ -75,7 +76,7 @@ fn create_pod(member: &Cluster, name: &str, spec: &Value) {
     });
 }
 
-/// The output of a pod that runs to its end on a node.
+/// Runs a pod to completion on a node, and returns its output.
 fn run(member: &Cluster, node: &str, image: &str, words: &str) -> String {
     let name = format!("once-{}", unique());
     let arguments = words.split_whitespace().collect::<Vec<_>>();
@@ -286,7 +287,8 @@ fn a_worker_carries_on_through_lost_members_new_keys_and_its_own_restart() {
     valid_token(desk);
 }
 
-/// All that a thief reads on a stopped machine, with the key that lies there.
+/// Returns everything that a thief can read on a stopped machine, using the key that is stored
+/// there.
 fn contents(machine: &Cluster) -> String {
     let directory = coracle_disk::DataDirectory::open(&machine.data_dir(), None).expect("it opens");
     let mut paths = vec![machine.directory().to_owned()];
@@ -469,7 +471,7 @@ fn a_removed_worker_cannot_join_again_with_its_token() {
     let removed = desk.coracle(&["members", "remove", "shed"]);
     assert!(!shed.ended().success());
 
-    // With an empty directory the machine has a new key, so only the token tells it from a
+    // With an empty directory the machine has a new key, so only the token distinguishes it from a
     // stranger.
     let mut again = Cluster::elsewhere();
     let address = desk.address();

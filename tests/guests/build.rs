@@ -1,11 +1,11 @@
-//! Locates the WIT files of the guests. WASI's come with the workspace's wasmtime crates, and the
-//! others are in the folder `wit`.
+//! Locates the guests' WIT files. WASI's come with the workspace's wasmtime crates, and the others
+//! are in the `wit` directory.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{env, fs};
 
-/// A crate and where its descriptions lie; dependencies come first.
+/// Each crate and the location of its WIT files. Dependencies come first.
 const SHIPPED: [(&str, &str); 3] = [
     ("wasmtime-wasi", "src/p2/wit/deps/io.wit"),
     ("wasmtime-wasi-config", "wit/deps/config"),
@@ -52,8 +52,8 @@ fn main() {
     fs::write(out.join("bindings.rs"), bindings).expect("OUT_DIR can be written");
 }
 
-/// Cargo's metadata of the repository: only it knows whether a crate is in the registry's cache or
-/// vendored.
+/// Returns Cargo's metadata for the repository. Only Cargo knows whether a crate is in the registry
+/// cache or vendored.
 fn metadata(repository: &Path) -> String {
     let manifest = repository.join("Cargo.toml");
     println!(
@@ -75,7 +75,7 @@ fn metadata(repository: &Path) -> String {
     String::from_utf8(output.stdout).expect("cargo writes UTF-8")
 }
 
-/// The folder of a crate's source.
+/// Returns the source directory of a crate.
 fn source(metadata: &str, name: &str) -> PathBuf {
     let package = metadata
         .find(&format!(r#"{{"name":"{name}","version":"#))

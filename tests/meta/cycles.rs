@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::tidy::{files, is_test, read};
 
-/// The most files in one cycle.
+/// The maximum number of files in one cycle.
 const FILES_MAX: usize = 25;
 
 /// The path of a module or an item from the crate's root.
@@ -102,7 +102,7 @@ fn largest_cycle(sources: &BTreeMap<ItemPath, String>) -> Vec<String> {
             .unwrap()
             .0
     };
-    // A name that the root only exports belongs to the module that it comes from.
+    // A name that the root only re-exports belongs to the module that it comes from.
     let exported = |path: &ItemPath| {
         let is_origin = |other: &&ItemPath| other.len() > 1 && other.last() == path.first();
         named[&ItemPath::new()]
@@ -121,7 +121,7 @@ fn largest_cycle(sources: &BTreeMap<ItemPath, String>) -> Vec<String> {
         .keys()
         .map(|module| (module, imports(module)))
         .collect();
-    // The root lists or starts the whole crate, so its imports close no cycle.
+    // The root declares or starts the whole crate, so its imports do not count toward cycles.
     imports.entry(holder(&ItemPath::new())).or_default().clear();
     let reach = |start| {
         let mut seen = BTreeSet::from([start]);

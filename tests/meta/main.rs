@@ -1,4 +1,4 @@
-//! Tests of the repository itself: allowed dependencies, documents, how files look, and which
+//! Tests of the repository itself: allowed dependencies, documents, file conventions, and which
 //! programs have tests.
 
 mod cycles;

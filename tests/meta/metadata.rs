@@ -16,9 +16,9 @@ pub(crate) struct Metadata {
 
 pub(crate) struct Package {
     pub(crate) name: String,
-    /// Part of this workspace.
+    /// Whether the package is part of this workspace.
     pub(crate) member: bool,
-    /// `None` for a path.
+    /// `None` for a path dependency.
     pub(crate) source: Option<String>,
     pub(crate) dependencies: Vec<Dependency>,
     pub(crate) targets: Vec<Target>,
@@ -27,9 +27,9 @@ pub(crate) struct Package {
 /// A library or a program of a package.
 pub(crate) struct Target {
     pub(crate) name: String,
-    /// Neither a program nor a test.
+    /// Whether the target is a library, rather than a binary or a test.
     pub(crate) library: bool,
-    /// The file that it begins with.
+    /// The target's root source file.
     pub(crate) root: PathBuf,
     /// Whether `cargo test` builds and runs the tests in its sources.
     pub(crate) tested: bool,
@@ -39,9 +39,9 @@ pub(crate) struct Target {
 
 pub(crate) struct Dependency {
     pub(crate) name: String,
-    /// Only for tests, examples and benches.
+    /// Whether the dependency is only for tests, examples and benches.
     pub(crate) dev: bool,
-    /// From the registry or a path, never from a branch.
+    /// The dependency's source, which must be the registry or a path, never a branch.
     pub(crate) source: Option<String>,
     pub(crate) requirement: String,
 }
@@ -119,7 +119,7 @@ impl Package {
         }
     }
 
-    /// Outside tests.
+    /// Returns the dependencies that are used outside tests.
     pub(crate) fn normal_dependencies(&self) -> impl Iterator<Item = &Dependency> {
         self.dependencies
             .iter()

@@ -11,8 +11,8 @@ use serde_json::{Map, Value, json};
 use crate::tidy::{files, is_test, read, root};
 use schemas::{Schemas, markdown};
 
-/// The last sentence of a required query parameter's doc comment. The types cannot say that,
-/// because each handler has its own message for a missing parameter.
+/// The last sentence in the doc comment of a required query parameter. The types cannot express
+/// this, because each handler has its own message for a missing parameter.
 const REQUIRED: &str = " It is required.";
 
 #[test]

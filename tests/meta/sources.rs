@@ -1,10 +1,11 @@
-//! Where dependencies come from. `cargo deny` checks more; this holds without it.
+//! Checks where dependencies come from. `cargo deny` checks more, but these tests work without it.
 
 use crate::metadata::Metadata;
 
 const CRATES_IO: &str = "registry+https://github.com/rust-lang/crates.io-index";
 
-/// Minutes of C, a TLS library of the system, and unmaintained crates: deny.toml has the reasons.
+/// Crates that compile C for minutes, use the system's TLS library, or are unmaintained. deny.toml
+/// gives the reasons.
 const BANNED: &[&str] = &[
     "aws-lc-rs",
     "aws-lc-sys",

@@ -1,4 +1,4 @@
-//! Finds unused dependencies, crates that are built twice, and tests that no program includes.
+//! Finds unused dependencies, crates that are built twice, and tests that no binary includes.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -6,14 +6,15 @@ use std::process::Command;
 
 use crate::metadata::{Metadata, Target};
 
-/// Dependencies that a crate has for their features alone, or that only a module of a program
-/// names.
+/// Dependencies that a crate has only for their features, or that only a submodule of a binary
+/// uses.
 const FOR_FEATURES: &[(&str, &str)] = &[("coracle-benches", "k8s-openapi")];
 
 /// The fence labels of examples that are not compiled.
 const NO_RUST: &[&str] = &["console", "ignore", "json", "rust,ignore", "text", "yaml"];
 
-/// The sources of a target: all below the root of a library, the root alone of a program.
+/// Returns the sources of a target: every file below a library's root, or just the root file of a
+/// binary.
 fn sources(target: &Target) -> Vec<PathBuf> {
     fn walk(folder: &Path, found: &mut Vec<PathBuf>) {
         for entry in std::fs::read_dir(folder).expect("a folder can be read") {
@@ -48,7 +49,7 @@ fn library_name(package: &str) -> String {
     }
 }
 
-/// A dependency without a use still has to be built before its crate.
+/// An unused dependency still has to be built before its crate.
 #[test]
 fn every_dependency_is_used() {
     for package in Metadata::read()

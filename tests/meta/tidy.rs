@@ -1,30 +1,30 @@
-//! How files look: sizes, headers, words that must not be there, tables in order.
+//! File conventions: sizes, headers, forbidden words, and sorted tables.
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 
-/// A file with more lines knows too much.
+/// The maximum length of a file. A longer one has too many responsibilities.
 const LINES_MAX: usize = 1_100;
 
-/// A crate with more top-level modules needs directories, or is two crates.
+/// A crate with more top-level modules needs subdirectories, or should be split.
 const MODULES_MAX: usize = 25;
 
-/// The crate `coracle` is only the embedding API and its documentation, and stays below this.
+/// The size limit of the `coracle` crate, which holds only the embedding API and its documentation.
 const FACADE_LINES_MAX: usize = 8_000;
 
-/// The top of the repository.
+/// Returns the root of the repository.
 pub(crate) fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
         .parent()
         .expect("the tests are a folder of the repository")
 }
 
-/// A file of the repository.
+/// Reads a file of the repository.
 pub(crate) fn read(path: &str) -> String {
     std::fs::read_to_string(root().join(path)).unwrap_or_else(|error| panic!("{path}: {error}"))
 }
 
-/// The files of a kind, as paths from the top, without build output.
+/// Lists the files with this extension relative to the root, excluding build output.
 pub(crate) fn files(extension: &str) -> Vec<String> {
     fn walk(folder: &Path, extension: &str, found: &mut Vec<PathBuf>) {
         for entry in std::fs::read_dir(folder).expect("a folder can be read") {
@@ -66,12 +66,12 @@ fn sources() -> Vec<String> {
         .collect()
 }
 
-/// `tests.rs`, and every file below a folder of tests.
+/// Returns whether a path is `tests.rs` or is in a test directory.
 pub(crate) fn is_test(path: &str) -> bool {
     path.ends_with("tests.rs") || path.contains("tests/")
 }
 
-/// Fails with every line that says one of these.
+/// Fails with a list of every line that contains one of these words.
 #[track_caller]
 fn check_absent(paths: &[String], words: &[&str], why: &str) {
     let mut found = String::new();
@@ -198,8 +198,7 @@ fn no_test_sleeps_in_real_time() {
     );
 }
 
-/// But for functions that WASI has named.
-/// The files outside the crate `disk` that sync or rename by themselves, each with its reason.
+/// The files outside the `disk` crate that sync or rename files themselves, each with its reason.
 const OWN_WRITES: &[(&str, &str)] = &[
     ("crates/server/src/audit.rs", "rotates a log"),
     ("crates/node-driver/src/volumes.rs", "syncs new folders"),
@@ -279,8 +278,8 @@ fn no_file_names_a_place_on_somebodys_machine() {
     );
 }
 
-/// Two crates have lists of their own, because system calls and loading compiled code are unsafe
-/// where the workspace forbids it.
+/// Two crates have their own lint lists, because system calls and loading compiled code need
+/// `unsafe`, which the workspace forbids.
 #[test]
 fn every_crate_takes_the_lints_of_the_workspace() {
     let own = ["crates/os/Cargo.toml", "crates/runtime-wasm/Cargo.toml"];
@@ -310,7 +309,7 @@ fn every_crate_takes_the_lints_of_the_workspace() {
     }
 }
 
-/// The nearest file wins, so a pure crate with one of its own would have no guard.
+/// The nearest file wins, so a pure crate with its own file would lose the guard.
 #[test]
 fn only_crates_that_do_io_have_lints_of_their_own() {
     let expected = [
@@ -349,7 +348,7 @@ fn only_crates_that_do_io_have_lints_of_their_own() {
     assert_eq!(found, expected);
 }
 
-/// A table that is in order has one place for a new row, and shows a row that is there twice.
+/// In a sorted table, a new row has only one possible place, and duplicates are easy to see.
 #[test]
 fn the_table_of_types_is_in_order() {
     let text = read("crates/api/src/schema/builtin.tsv");

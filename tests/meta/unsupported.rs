@@ -1,5 +1,5 @@
-//! Every message that refuses something as unsupported has its row in
-//! `docs/reference/unsupported.md`, and every row has its message.
+//! Every message that rejects something as unsupported has a row in
+//! `docs/reference/unsupported.md`, and every row has a message.
 
 use crate::tidy::{files, read};
 

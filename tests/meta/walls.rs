@@ -1,5 +1,5 @@
-//! The allowed dependencies between crates. A dependency that is missing here is a decision about
-//! the design, not an import.
+//! The allowed dependencies between crates. Adding one that is not listed here is a design
+//! decision, not just an import.
 
 use crate::metadata::Metadata;
 
@@ -272,7 +272,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("protobuf-build", &[]),
 ];
 
-/// The members that are programs and tests: they may use anything.
+/// The workspace members that are programs and tests, which may use anything.
 const FREE: &[&str] = &[
     "coracle-benches",
     "coracle-examples",
@@ -313,7 +313,7 @@ const PURE_DEPENDENCIES: &[&str] = &[
 /// The simulator's additional dependencies: its scenarios are compared with expected text.
 const SIM_DEPENDENCIES: &[&str] = &["expect-test"];
 
-/// Async runtimes, sockets and clients: nothing pure may reach one, however indirectly.
+/// Async runtimes, sockets and clients. No pure crate may depend on one, even indirectly.
 const IO: &[&str] = &[
     "async-std",
     "axum",
@@ -344,8 +344,8 @@ const PRODUCTION_DRIVER: &[&str] = &[
     "testing",
 ];
 
-/// The two drivers, and the machines that each must step. So the simulator tests the decisions that
-/// ship.
+/// The two drivers, and the state machines that each must step, so that the simulator tests the
+/// same decisions that ship.
 const DRIVERS: [&[&str]; 2] = [PRODUCTION_DRIVER, &["sim"]];
 const SHARED_MACHINES: &[&str] = &[
     "ControlPlane",
@@ -357,7 +357,8 @@ const SHARED_MACHINES: &[&str] = &[
     "UpdateHandler",
 ];
 
-/// The decisions without a machine of their own, and the roster's. Each driver must call them.
+/// The decision functions that have no state machine of their own, and the roster's. Each driver
+/// must call them.
 const SHARED_CALLS: &[&str] = &[
     "recovery::recover(",
     "recovery::restore(",
@@ -368,8 +369,8 @@ const SHARED_CALLS: &[&str] = &[
     ".may_send(",
 ];
 
-/// The items that only the shared machines may use. A driver needs them only for a decision of its
-/// own.
+/// The items that only the shared state machines may use. A driver would only need them to make its
+/// own decisions.
 const ONLY_FOR_MACHINES: &[(&str, &[&str])] = &[
     (
         "RequestHandler",
@@ -464,8 +465,8 @@ fn code_of(crates: &[&str]) -> Vec<(String, String)> {
     lines
 }
 
-/// Whether a line has an item as a whole word. An item that ends in `::` stands for all its
-/// variants.
+/// Returns whether a line contains an item as a whole word. An item that ends in `::` matches all
+/// of its variants.
 fn names(line: &str, word: &str) -> bool {
     line.match_indices(word).any(|(at, _)| {
         let ends =
@@ -531,7 +532,7 @@ fn the_production_driver_has_no_loop_that_reads_proposes_and_retries() {
     );
 }
 
-/// After a rename the first test would look for words that no driver can use.
+/// Guards against renames, after which the first test would search for words that no longer exist.
 #[test]
 fn the_shared_machines_use_every_item_that_drivers_must_not() {
     let code = code_of(&["engine"]);
@@ -643,7 +644,7 @@ fn only_the_raft_crate_knows_the_raft_library() {
     }
 }
 
-/// An embedder chooses the version of the typed kinds, so no library of ours may.
+/// An embedder chooses the version of the typed kinds, so none of our libraries may depend on one.
 #[test]
 fn libraries_leave_the_version_of_the_typed_kinds_to_the_embedder() {
     for member in ALLOWED

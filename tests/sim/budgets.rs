@@ -1,4 +1,4 @@
-//! Disruption budgets, quotas and the bounds of autoscalers, with their controllers.
+//! Disruption budgets, quotas and autoscaler limits, with their controllers.
 
 use coracle_api::{Method, Request, UserInfo};
 use coracle_sim::{Script, TestCluster};

@@ -1,5 +1,5 @@
-//! Behaviours that Kubernetes' conformance suite once found missing, and that take several parts of
-//! a cluster together.
+//! Behaviors that Kubernetes' conformance suite once found missing, and that involve several parts
+//! of a cluster.
 
 use coracle_api::{Method, Request, UserInfo};
 use coracle_sim::{Propagation, Script, TestCluster};
@@ -63,7 +63,7 @@ fn condition(c: &TestCluster, object: &str, kind: &str) -> Value {
         .unwrap_or_default()
 }
 
-/// The spec of a pod of this priority that takes widgets.
+/// Returns the spec of a pod with this priority that requests widgets.
 fn taking(c: &mut TestCluster, priority: u32, widgets: u32) -> Value {
     let name = format!("p{priority}");
     c.apply(&json!({"apiVersion": "scheduling.k8s.io/v1", "kind": "PriorityClass", "metadata": {"name": name}, "value": priority}).to_string());

@@ -1,4 +1,4 @@
-//! The member dies and comes back.
+//! The member crashes and restarts.
 
 use coracle_sim::TestCluster;
 use expect_test::expect;

@@ -115,7 +115,7 @@ metadata:
 fn an_idle_cluster_writes_nothing() {
     let mut c = cluster();
     c.apply("service/web");
-    // The Events of the start expire after an hour.
+    // The Events from startup expire after an hour.
     c.advance(mins(70));
     let revision = c.view().revision();
     let steps = c.steps();

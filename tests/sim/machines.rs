@@ -1,4 +1,4 @@
-//! Members and workers on machines of their own: failover, removal, recovery and restore.
+//! Members and workers on separate machines: failover, removal, recovery and restore.
 
 use coracle_api::ObjectKey;
 use coracle_api::resources::SECRETS;

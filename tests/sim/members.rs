@@ -1,4 +1,4 @@
-//! The guarantees of several members, also when some of them are gone.
+//! The guarantees of a multi-member cluster, even when some members are down.
 
 use coracle_sim::Side::{All, One};
 use coracle_sim::{Class, MemberId, Outcome, Role, TestCluster, Wants, Weather, Who};
@@ -46,8 +46,8 @@ fn a_leader_cut_off_from_the_majority_loses_its_lead_and_no_acknowledged_write()
     assert_eq!(c.wait(lost), Outcome::Unknown);
     c.heal();
     c.run_until_members_agree();
-    // The cut off leader's entry is lost with its lead. Its client has heard that no majority is
-    // there, so no next leader gets the write.
+    // The partitioned leader's entry is lost with its leadership. Its client was told that there is
+    // no quorum, so the write never reaches the next leader.
     assert_eq!((c.read(old, "a"), c.read(old, "b")), (Some(1), Some(3)));
     c.history().check_linearizable();
 }
@@ -305,7 +305,7 @@ fn equal_seeds_give_equal_runs_with_several_members() {
             delay: std::time::Duration::from_millis(10),
         });
         let leader = c.who(Who::Leader);
-        // The weather may lose a forwarded write, which no member sends twice.
+        // The simulated network may lose a forwarded write, and members never resend one.
         let ticket = c.via(leader).put("a", 1);
         assert!(matches!(c.wait(ticket), Outcome::Acknowledged(_)));
         c.crash(leader);

@@ -1,13 +1,13 @@
-//! The swarm finds each fault of [`Mutation`], by a known seed.
+//! Checks that the swarm finds each bug in [`Mutation`] with a known seed.
 //!
-//! Each plan must pass without its fault.
+//! Each plan must pass without its mutation.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use coracle_sim::Mutation;
 use coracle_sim::swarm::Plan;
 
-/// Every fault with the first seed that shows it.
+/// Every mutation, with the first seed that exposes it.
 const CAUGHT: [(Mutation, u64); 31] = [
     (Mutation::SkippedFsync, 1),
     (Mutation::WordBeforeFsync, 1),
@@ -42,7 +42,8 @@ const CAUGHT: [(Mutation, u64); 31] = [
     (Mutation::KeysForLeavingMember, 3),
 ];
 
-/// How many seeds from the recorded one on are tried: a change of the draws moves it.
+/// How many seeds are tried, starting at the recorded one. A change in the random draws shifts the
+/// seed.
 const SEEDS: u64 = 12;
 
 /// The failure message of a run.

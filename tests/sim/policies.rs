@@ -35,8 +35,8 @@ fn each_generation_of_a_policy_gets_a_type_check() {
     );
 }
 
-/// A cluster whose policy refuses an operation on the objects of a resource whose names begin with
-/// `keep`.
+/// Returns a cluster whose policy rejects an operation on those objects of a resource whose names
+/// start with `keep`.
 fn refusing(operation: &str, group: &str, resource: &str) -> TestCluster {
     let rule = json!({"apiGroups": [group], "apiVersions": ["v1"], "operations": [operation], "resources": [resource]});
     let validation =

@@ -1,4 +1,4 @@
-//! Deployments roll, stall, and are rolled back.
+//! Deployments that roll out, stall, and are rolled back.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
@@ -18,7 +18,7 @@ fn cluster(seed: u64) -> TestCluster {
         .build()
 }
 
-/// The pods that are not on their way out.
+/// Counts the pods that are not terminating.
 fn active_pods(c: &TestCluster) -> usize {
     c.list("pods")
         .iter()
@@ -64,8 +64,8 @@ fn a_deployment_rolls_and_keeps_its_bounds_at_every_step() {
     }
 }
 
-/// Rolls three copies that work to an image of these containers, and looks after half an hour how
-/// many run of each.
+/// Rolls three working replicas to an image with this script, and returns how many old and new ones
+/// run after half an hour.
 fn rolled(mut c: TestCluster, script: Script, min_ready: u64) -> (usize, usize) {
     c.script("bad", script);
     c.apply(&format!(
@@ -88,7 +88,7 @@ fn rolled(mut c: TestCluster, script: Script, min_ready: u64) -> (usize, usize) 
 fn a_rollout_to_containers_that_crash_or_flap_leaves_the_copies_that_work() {
     let crashes = || Script::exits(Duration::from_millis(20), 1);
     let flaps = || Script::exits(secs(5), 1);
-    // No status shows the moment in which such a container restarts.
+    // No status update shows the moment at which such a container restarts.
     let listens_at_once = Script {
         ready_after: Duration::ZERO,
         ..flaps()

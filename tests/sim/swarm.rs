@@ -1,5 +1,5 @@
-//! Faults and load drawn from a seed: a phase in which nothing may be lost, then one in which
-//! everything must come right.
+//! Faults and load generated from a seed: a safety phase in which nothing may be lost, then a
+//! recovery phase in which everything must converge.
 //!
 //! `CORACLE_SIM_SEED=7` runs that seed alone; `CORACLE_SIM_SEEDS=1000` runs that many.
 
@@ -8,7 +8,7 @@ use serde_json::json;
 
 use crate::{ready_pods, secs};
 
-/// The default number of seeds: enough to meet the common interleavings in a few seconds.
+/// The default number of seeds, which is enough to hit the common interleavings in a few seconds.
 const SEEDS: u64 = 8;
 
 fn seeds() -> Vec<u64> {
@@ -171,7 +171,8 @@ fn nodes_that_die_or_are_cut_off_leave_no_container_behind_and_no_pod_missing() 
                 }
                 _ => c.apply(&format!("deployment/web replicas={}", 1 + rng.below(7))),
             }
-            // From a moment to longer than a node's grace and its pods' toleration together.
+            // Range from a moment to longer than the node grace period and the pod toleration
+            // combined.
             let longest = [1, 20, 100, 600][rng.below(4) as usize];
             c.advance(std::time::Duration::from_millis(rng.below(longest * 1000)));
         }

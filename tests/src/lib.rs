@@ -1,2 +1,2 @@
-//! Coracle's tests: nothing but its test binaries, one a level, and the program that the end-to-end
-//! tests start.
+//! Coracle's tests. This crate only holds one test binary per level, and the binary that the
+//! end-to-end tests start.

@@ -22,8 +22,8 @@ fn main() {
             .is_ok_and(|mut all| all.next().is_some())
     };
     if TARGETS.into_iter().all(has) {
-        // Such a path vanishes with its target, but has the time of the host's libraries. A new
-        // folder would cause a second build.
+        // Such a path disappears with its target, but has the modification time of the host's
+        // libraries. A newer directory would trigger a second build.
         let host = env::var("HOST").expect("cargo sets HOST");
         for target in TARGETS {
             println!(

@@ -1,8 +1,8 @@
-//! The time until a test suite has its API server: the folder of `coracle envtest` beside a folder
-//! with etcd and kube-apiserver.
+//! Measures how long a test suite waits for its API server. Compares the directory that
+//! `coracle envtest` prepares with one that holds etcd and kube-apiserver.
 //!
-//! A start takes the steps of controller-runtime's envtest, with its flags: each program's
-//! `--help`, its start, and its health check.
+//! Startup follows the steps and flags of controller-runtime's envtest: run each binary with
+//! `--help`, start it, and poll its health check.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -20,11 +20,12 @@ use crate::program::{self, Process};
 use crate::report::median;
 use crate::{Report, Target};
 
-/// The variable that names the folder of the real programs.
+/// The environment variable that names the directory with the real binaries.
 const REAL: &str = "KUBEBUILDER_ASSETS";
 const ROUNDS: usize = 7;
 const PATIENCE: Duration = Duration::from_mins(2);
-/// The pauses between health checks: one that shows the programs' own time, and envtest's.
+/// The intervals between health checks: a short one that shows the actual startup time, and the one
+/// that envtest uses.
 const PAUSES: [(&str, Duration); 2] = [
     ("asked every 2 ms", Duration::from_millis(2)),
     (
@@ -33,7 +34,7 @@ const PAUSES: [(&str, Duration); 2] = [
     ),
 ];
 
-/// The folders take turns. A ratio is the median of the rounds' ratios.
+/// Alternates between the two directories. Each reported ratio is the median over all rounds.
 pub async fn measure(report: &mut Report) -> anyhow::Result<()> {
     let real = std::env::var_os(REAL).map(PathBuf::from);
     let real = real.with_context(|| {

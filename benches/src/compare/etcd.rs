@@ -1,4 +1,4 @@
-//! The peer: three members of etcd on this machine, with its defaults.
+//! The baseline: a local three-member etcd cluster with default settings.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -17,7 +17,7 @@ use crate::members::free_address;
 
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// The members; they are gone with the value.
+/// The etcd members, which are killed on drop.
 pub(crate) struct Peer {
     members: Vec<Child>,
     pub(crate) leader: Etcd,
@@ -86,7 +86,6 @@ pub(crate) async fn three(directory: &Path) -> anyhow::Result<Peer> {
     bail!("etcd has no leader")
 }
 
-/// An etcd member's status.
 async fn status(address: SocketAddr) -> anyhow::Result<Value> {
     let stream = TokioIo::new(TcpStream::connect(address).await?);
     let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await?;

@@ -1,4 +1,4 @@
-//! The processor time of two binaries for a guest's incoming and outgoing requests.
+//! Compares the CPU time that two binaries spend on a guest's incoming and outgoing requests.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -14,8 +14,8 @@ use crate::{Report, Target};
 
 /// The requests that the guest `fetch3` sends for each one that it serves.
 const FETCHES: usize = 10;
-/// The guests of the rows, each with the number of requests that it serves, and the measured
-/// requests for each of those.
+/// For each row: the guest, the number of requests that it serves, and the number of measured
+/// requests per served request.
 const GUESTS: [(&str, usize, usize); 3] = [
     ("hello2", 10_000, 1),
     ("hello3", 20_000, 1),
@@ -33,7 +33,7 @@ const ROWS: [(&str, Target); 3] = [
     ),
 ];
 
-/// Measures both binaries. `scratch` takes the builds of the guests.
+/// Measures both binaries. The guests are built in `scratch`.
 pub async fn measure(report: &mut Report, scratch: &Path) -> anyhow::Result<()> {
     let guests = crate::wasm::built(scratch, "benches/guests", "--examples")?.join("examples");
     let rcgen::CertifiedKey { cert, signing_key } =
@@ -75,7 +75,7 @@ pub async fn measure(report: &mut Report, scratch: &Path) -> anyhow::Result<()> 
             });
             serve_pod(&node.api, &pod, port).await?;
             until_answered(at(port)).await?;
-            // Meanwhile the node optimises the guest's code.
+            // Warm up while the node optimizes the guest's code.
             requests_to(at(port), CLIENTS, requests / 2, true).await?;
             node.until_idle().await?;
             *time = each(&node, both, requests * factor, requests_to(at(port), CLIENTS, requests, true)).await?;

@@ -1,5 +1,5 @@
-//! A transparent relay in front of Docker Engine's socket. It measures the time with an open
-//! request.
+//! A transparent relay in front of Docker Engine's socket. It measures how long requests are in
+//! flight.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -36,7 +36,7 @@ impl Account {
     }
 }
 
-/// The socket. It is gone with the value.
+/// The relay's socket, which is closed on drop.
 #[derive(Debug)]
 pub(crate) struct Relay {
     pub(crate) socket: PathBuf,
@@ -88,8 +88,7 @@ impl Relay {
         })
     }
 
-    /// For how long the Engine had something to answer, and how often it was asked, since the last
-    /// look.
+    /// Returns the Engine's busy time and request count since the previous call.
     pub(crate) fn take_busy_time(&self) -> (Duration, u64) {
         let mut account = lock(&self.account);
         let running = account

@@ -22,14 +22,14 @@ use crate::network::{Proxy, haproxy};
 use crate::report::median;
 use crate::{Report, Target};
 
-/// The argument that makes the bench's program the sender: each client gets the given number of
-/// bytes.
+/// The argument that runs the bench binary as the sender, which sends the given number of bytes to
+/// each client.
 pub const SENDER: &str = "sender";
-/// The argument that makes it the client, on the other host: it reads from an address and says how
-/// many seconds it took.
+/// The argument that runs the bench binary as the client on the other host. It reads from an
+/// address and prints the elapsed seconds.
 pub const READER: &str = "reader";
 
-/// The bench's own program with its libraries.
+/// An image with the bench binary and its libraries.
 const IMAGE: &str = "coracle.bench/sender:1";
 const PROGRAM: &str = "/bin/sender";
 const PORT: u16 = 9000;
@@ -38,13 +38,13 @@ const TRANSFER: u64 = 1 << 30;
 const ROUNDS: usize = 3;
 const PATIENCE: Duration = Duration::from_mins(5);
 
-/// The links: how `tc` calls their rate, and how they are called.
+/// Each link's rate in `tc` syntax, and its display name.
 const LINKS: [(&str, &str); 2] = [("1gbit", "1 Gbit/s"), ("10gbit", "10 Gbit/s")];
 /// The addresses on a link.
 const HERE: Ipv4Addr = Ipv4Addr::new(10, 77, 1, 1);
 const THERE: Ipv4Addr = Ipv4Addr::new(10, 77, 1, 2);
 
-/// The sender's program.
+/// The sender's entry point.
 pub fn send() -> anyhow::Result<()> {
     let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORT))?;
     let piece = vec![0; 256 << 10];
@@ -57,7 +57,7 @@ pub fn send() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The client's program.
+/// The client's entry point.
 #[expect(
     clippy::print_stdout,
     reason = "its answer to the process that started it"
@@ -74,7 +74,7 @@ pub fn read(arguments: &[String]) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A second host on this machine, a network namespace, and a link to it.
+/// A network namespace that acts as a second host, and a link to it.
 struct Link(String);
 
 impl Link {
@@ -110,7 +110,7 @@ impl Link {
         Ok(link)
     }
 
-    /// The bench's program on the other host.
+    /// Returns a command that runs the bench binary on the other host.
     fn program(&self) -> anyhow::Result<Command> {
         let mut command = Command::new("ip");
         command
@@ -119,7 +119,7 @@ impl Link {
         Ok(command)
     }
 
-    /// How long a client on the other host reads.
+    /// Returns how long a client on the other host takes to read the data.
     fn read(&self, from: SocketAddr) -> anyhow::Result<Duration> {
         let output = self.program()?.args([READER, &from.to_string()]).output()?;
         ensure!(
@@ -135,7 +135,7 @@ impl Link {
 
 impl Drop for Link {
     fn drop(&mut self) {
-        // The link goes with one of its ends.
+        // Deleting one end of the link also deletes the other.
         let _ = run("ip", &["netns", "del", &self.0]);
     }
 }
@@ -154,7 +154,7 @@ fn run(program: &str, arguments: &[&str]) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The sender in a process, which ends with the value.
+/// The sender process, which is killed on drop.
 struct Sender(Child);
 
 impl Sender {
@@ -301,7 +301,7 @@ async fn beside_haproxy(report: &mut Report, api: &Api, directory: &Path) -> any
     for (what, rate) in what.into_iter().zip(&rates) {
         report.figure(what, *rate, "MiB/s", Target::None);
     }
-    // Three connections and a cipher on the cores that the direct way has to itself.
+    // The tunnel runs three connections and a cipher on cores that the direct route has to itself.
     report.figure(
         "  the tunnel beside the direct way",
         rates[1] / rates[0],
@@ -319,7 +319,7 @@ async fn beside_haproxy(report: &mut Report, api: &Api, directory: &Path) -> any
     Ok(())
 }
 
-/// Two HAProxies with TLS between them, in a process each as the members are.
+/// Starts two HAProxies with TLS between them. Like the members, each runs in its own process.
 fn haproxies(directory: &Path, to: SocketAddr) -> anyhow::Result<([Proxy; 2], SocketAddr)> {
     let rcgen::CertifiedKey { cert, signing_key } =
         rcgen::generate_simple_self_signed(vec!["localhost".into()])?;
@@ -338,7 +338,7 @@ fn haproxies(directory: &Path, to: SocketAddr) -> anyhow::Result<([Proxy; 2], So
     Ok(([near, far], address))
 }
 
-/// The image of the sender.
+/// Builds the sender's image.
 fn image() -> anyhow::Result<()> {
     let folder = tempfile::tempdir()?;
     let copy = |from: &Path, to: &str| {
@@ -352,7 +352,7 @@ fn image() -> anyhow::Result<()> {
         .arg(&program)
         .output()
         .context("no ldd")?;
-    // Where each is: the program finds it by the same path in the container.
+    // Keep each library's path, because the binary looks for it there in the container too.
     for library in String::from_utf8(needed.stdout)?
         .split_whitespace()
         .filter(|word| word.starts_with('/'))
@@ -362,7 +362,7 @@ fn image() -> anyhow::Result<()> {
     import(folder.path(), IMAGE)
 }
 
-/// The sender in a pod and its node port; gives the pod's address.
+/// Starts the sender in a pod with a node port, and returns the pod's address.
 async fn source(api: &Api) -> anyhow::Result<IpAddr> {
     api.json("POST", NAMESPACE, &pod("source", IMAGE, &[PROGRAM, SENDER]))
         .await?;
@@ -380,7 +380,7 @@ async fn source(api: &Api) -> anyhow::Result<IpAddr> {
         .parse()?)
 }
 
-/// Mebibytes a second.
+/// Returns the throughput in MiB/s.
 fn mebibytes(times: Vec<Duration>) -> f64 {
     TRANSFER as f64 / median(times).as_secs_f64() / f64::from(1 << 20)
 }

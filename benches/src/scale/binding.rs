@@ -1,4 +1,5 @@
-//! Bindings a second of pods that wait already. The nodes have no agents, so no pod starts.
+//! Bindings per second for pods that are already pending. The nodes have no agents, so no pod
+//! starts.
 
 use std::time::{Duration, Instant};
 

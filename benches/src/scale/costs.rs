@@ -1,4 +1,4 @@
-//! The memory and the processor time of one pod.
+//! The memory and CPU time per pod.
 
 use std::time::Duration;
 
@@ -52,7 +52,7 @@ pub(super) async fn wasm(report: &mut Report, pods: usize) -> anyhow::Result<()>
         .image(IMAGE, SLEEPS.as_bytes());
     let (cluster, mut fleet) =
         Fleet::start(builder.node_capacity(64_000, 64 << 30, u32::try_from(pods)?)).await?;
-    // Each guest folder takes a file descriptor, and the machine may not allow two for every pod.
+    // Each guest directory takes a file descriptor, and the machine may not allow two per pod.
     fleet.has_tokens = false;
     // The first pod compiles the image.
     fleet.grow(1).await?;
@@ -69,7 +69,8 @@ pub(super) async fn wasm(report: &mut Report, pods: usize) -> anyhow::Result<()>
     Ok(())
 }
 
-/// The last thousands of pods in a full cluster against the first thousands in an empty one.
+/// Compares the cost of the last few thousand pods in a full cluster with the first few thousand in
+/// an empty one.
 ///
 /// The machine's speed drifts by more than the two differ. So two processes take turns, and the
 /// figure is the median ratio of their steps.
@@ -128,7 +129,7 @@ pub(super) async fn growth(report: &mut Report, Size { nodes, pods }: Size) -> a
     Ok(())
 }
 
-/// The time that the growth to this many Ready pods takes on the processor clock `cpu`.
+/// Returns the time on the CPU clock `cpu` that it takes to grow to this many Ready pods.
 async fn cost(
     fleet: &mut Fleet,
     pods: usize,

@@ -134,12 +134,12 @@ pub(super) fn resident() -> anyhow::Result<f64> {
     Ok(process_memory(std::process::id())? as f64)
 }
 
-/// The processor time of this process, ended threads included.
+/// Returns the CPU time of this process, including threads that have exited.
 pub(super) fn cpu() -> anyhow::Result<Duration> {
     process_cpu(std::process::id())
 }
 
-/// The share of one core that this process uses from now on, for a time.
+/// Returns the fraction of one core that this process uses during the next `time`.
 pub(super) async fn load(time: Duration) -> anyhow::Result<f64> {
     let before = cpu()?;
     let began = Instant::now();
@@ -147,8 +147,8 @@ pub(super) async fn load(time: Duration) -> anyhow::Result<f64> {
     Ok(cpu()?.saturating_sub(before).as_secs_f64() / began.elapsed().as_secs_f64())
 }
 
-/// Waits until this process uses under a third of a core. A cluster that never does is measured all
-/// the same.
+/// Waits until this process uses less than a third of a core. If it never does, the measurement
+/// goes ahead anyway.
 pub(super) async fn until_quiet() -> anyhow::Result<()> {
     for _ in 0..60 {
         if load(Duration::from_secs(1)).await? < 0.33 {

@@ -1,4 +1,4 @@
-//! The whole cluster: its start, its idle cost, its answers, and the death of a node.
+//! A full-size cluster: its startup, idle cost, response times and handling of a node failure.
 
 use std::time::{Duration, Instant};
 
@@ -16,8 +16,8 @@ use crate::objects::{PODS, count, get, pod, post, send};
 use crate::scheduling::patch;
 use crate::{Report, Target};
 
-/// Kubernetes' defaults alone take 350 s to evict. This is the shortest grace that keeps the
-/// default interval of heartbeats.
+/// With Kubernetes' defaults, eviction takes 350 s. This is the shortest grace period that keeps
+/// the default heartbeat interval.
 const GRACE: Duration = Duration::from_secs(40);
 const TOLERATION: Duration = Duration::from_secs(5);
 /// Two rounds of heartbeats.

@@ -1,4 +1,5 @@
-//! Three members in three processes: one misses all pods and catches up, and then leaders die.
+//! Three members in three processes. One misses the creation of all pods and catches up, and then
+//! leaders are killed.
 
 use std::time::{Duration, Instant};
 

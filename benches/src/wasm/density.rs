@@ -22,17 +22,17 @@ const LIMIT: &str = "16Mi";
 /// How long the bench measures the idle cost, and how long it waits before.
 const IDLE: Duration = Duration::from_secs(20);
 const MEMORY_RELEASE: Duration = Duration::from_secs(5);
-/// Requests that are on their way at one time.
+/// The number of requests in flight.
 const CONCURRENCY: usize = 32;
 const LOOK: Duration = Duration::from_millis(100);
-/// How long a Deployment is waited for.
+/// How long to wait for a Deployment.
 const PATIENCE: Duration = Duration::from_mins(3);
 const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/default/deployments";
 const SLEEPS_IMAGE: &str = "example.com/sleeps:1";
 const HELLO_IMAGE: &str = "example.com/hello:1";
 const FULL_IMAGE: &str = "example.com/full:1";
 
-/// Sleeps for ever, an hour at a time.
+/// Sleeps forever, an hour at a time.
 pub(crate) const SLEEPS: &str = r#"(module
   (import "wasi_snapshot_preview1" "poll_oneoff" (func $poll (param i32 i32 i32 i32) (result i32)))
   (memory (export "memory") 1)
@@ -78,7 +78,7 @@ pub(super) async fn measure(report: &mut Report, guests: &Guests) -> anyhow::Res
         &extras,
     )?;
     let api = member.api();
-    // The first one compiles, and creates the shared state.
+    // The first pod compiles the image and creates the shared state.
     deploy(&api, "first", SLEEPS_IMAGE, 1).await?;
     until_ready(&api, "first", 1).await?;
     scale(&api, "first", 0).await?;
@@ -155,7 +155,7 @@ async fn beyond_limits(report: &mut Report) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Services in the place of some that sleep; each pod is asked through the API server.
+/// Replaces some sleeping pods with services, and sends each a request through the API server.
 async fn services(report: &mut Report, api: &Api) -> anyhow::Result<()> {
     scale(api, "sleeps", PODS - SERVING).await?;
     deploy(api, "hello", HELLO_IMAGE, SERVING).await?;
@@ -195,8 +195,8 @@ async fn services(report: &mut Report, api: &Api) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Deploys pods without a token. Each guest folder takes a file descriptor, and the machine may not
-/// allow two for every pod.
+/// Deploys pods without a token. Each guest directory takes a file descriptor, and the machine may
+/// not allow two per pod.
 async fn deploy(api: &Api, name: &str, image: &str, replicas: usize) -> anyhow::Result<()> {
     let mut deployment = deployment(name, image, replicas);
     deployment["spec"]["template"]["spec"]["automountServiceAccountToken"] = false.into();
@@ -255,7 +255,7 @@ async fn not_ready(api: &Api, name: &str) -> anyhow::Result<Value> {
         .map_or(Value::Null, |pod| pod["status"].clone()))
 }
 
-/// Waits until a Deployment has no pods, ending ones included.
+/// Waits until a Deployment has no pods, not even terminating ones.
 async fn until_gone(api: &Api, name: &str) -> anyhow::Result<()> {
     let deadline = Instant::now() + PATIENCE;
     let path = format!("/api/v1/namespaces/default/pods?labelSelector=app%3D{name}");

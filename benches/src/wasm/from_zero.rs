@@ -1,5 +1,5 @@
-//! Scale to zero on three members in three processes: the time from a client's connect to the whole
-//! first answer.
+//! Scale to zero on three members in three processes: the time from a client's connect until it has
+//! the complete first response.
 
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -24,7 +24,7 @@ pub(super) async fn measure(report: &mut Report, guests: &Guests) -> anyhow::Res
         pods: 110,
         images: vec![(IMAGE.into(), guests.hello2.clone())],
     };
-    // The client calls a follower, whose write has the longer way.
+    // The client calls a follower, where a write takes longer than on the leader.
     let extras = [false, true, false].map(|node_ports| Extras {
         node_ports,
         wasm: Some(node.clone()),

@@ -1,5 +1,5 @@
-//! A service's latency beside hostile guests. Those pods do their worst within their limits, and
-//! return soon after they end.
+//! A service's latency next to hostile guests. Those pods do their worst within their limits, and
+//! are recreated soon after they exit.
 
 use std::net::SocketAddr;
 use std::process::Command;
@@ -16,9 +16,9 @@ use crate::members::{Extras, Member, WasmNode, free_address};
 use crate::network::requests_to;
 use crate::{Report, Target};
 
-/// Requests that are measured beside each kind of guest, by one client.
+/// The number of requests that one client sends for each kind of guest.
 const REQUESTS: usize = 5_000;
-/// Hostile pods at one time.
+/// The number of concurrent hostile pods.
 const AT_ONCE: usize = 4;
 /// The allowed p99 latency beside a hostile guest, as a multiple of an idle node's. The margin
 /// covers the machine's noise.
@@ -34,7 +34,7 @@ const PODS: &str = "/api/v1/namespaces/default/pods";
 /// The harmless control case, which measures only the cost of creating pods so often.
 const HARMLESS: &str = "end at once";
 
-/// The behaviour of each guest, and the text of its program, or its image and arguments.
+/// Each guest's behavior, and either its source text or its image and arguments.
 const KINDS: [(&str, Program); 9] = [
     (
         HARMLESS,
@@ -170,7 +170,7 @@ pub(super) async fn measure(report: &mut Report, guests: &Guests) -> anyhow::Res
             "the guests that {what} are no more"
         );
         crowd.shutdown().await;
-        // Again and again: a request that was under way may still make one.
+        // Delete repeatedly, because a request in flight may still create a pod.
         until_pods(&api, "DELETE", <[Value]>::is_empty).await?;
     }
     Ok(())
@@ -198,11 +198,11 @@ fn has_begun(pod: &Value) -> bool {
     pod["status"]["phase"] != "Pending"
 }
 
-/// The time within which 99 % of a client's requests are answered.
+/// Returns a client's p99 latency.
 ///
-/// It stands for a client on another host. Its thread goes before all others, so that it waits for
-/// its answers and not for a processor. Niceness is not enough for that: a thread that is woken may
-/// wait for the kernel's next tick while another one spins.
+/// The client stands in for one on another host. Its thread has real-time priority, so that it
+/// waits for responses and not for a CPU. A nice value is not enough: a woken thread may wait for
+/// the kernel's next tick while another one spins.
 async fn client(door: SocketAddr) -> anyhow::Result<Duration> {
     let requests = move || {
         go_first()?;
@@ -211,7 +211,7 @@ async fn client(door: SocketAddr) -> anyhow::Result<Duration> {
             .build()?;
         runtime.block_on(requests_to(door, 1, REQUESTS, true))
     };
-    // A thread of its own, which ends with its priority.
+    // Use a dedicated thread, so that the raised priority ends with it.
     let (done, measured) = tokio::sync::oneshot::channel();
     std::thread::spawn(move || done.send(requests()));
     let measured = tokio::time::timeout(PATIENCE, measured).await;
@@ -221,7 +221,7 @@ async fn client(door: SocketAddr) -> anyhow::Result<Duration> {
     Ok(measured??.quantile(0.99))
 }
 
-/// Has this thread go before all others.
+/// Gives this thread real-time priority.
 fn go_first() -> anyhow::Result<()> {
     let thread = std::fs::read_link("/proc/thread-self")?;
     let number = thread.file_name().context("a thread has a number")?;
@@ -238,7 +238,7 @@ fn go_first() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Makes the pod, and makes it again with a delay after each end.
+/// Creates the pod, and recreates it after a delay each time it terminates.
 async fn again_and_again(api: Api, pod: Value, again: Duration) -> anyhow::Result<()> {
     let name = pod["metadata"]["name"].as_str().context("it has a name")?;
     let mut client = api.connect().await?;
@@ -258,7 +258,7 @@ async fn again_and_again(api: Api, pod: Value, again: Duration) -> anyhow::Resul
     }
 }
 
-/// Lists or deletes the hostile pods until those that are answered are like that.
+/// Lists or deletes the hostile pods until the response satisfies the predicate.
 async fn until_pods(
     api: &Api,
     method: &str,

@@ -1,5 +1,5 @@
-//! Requests to a guest of WASI 0.3 through the Ingress, beside nginx with keep-alive before that
-//! guest's node port.
+//! Requests to a WASI 0.3 guest through the Ingress, compared with nginx using keep-alive in front
+//! of that guest's node port.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -22,7 +22,7 @@ const REQUESTS: usize = 5_000;
 /// The routes alternate for this many rounds, so that other load affects them alike.
 const ROUNDS: usize = 20;
 
-/// nginx as one process, so that its processor time is that of one pid.
+/// nginx as a single process, so that one PID accounts for all of its CPU time.
 struct Nginx(Child);
 
 impl Nginx {
@@ -58,8 +58,7 @@ impl Drop for Nginx {
     }
 }
 
-/// Counts the requests for each processor second of the servers: the member, and nginx where it
-/// takes part.
+/// Counts requests per CPU second of the servers: the member, plus nginx where it is involved.
 pub(super) async fn measure(report: &mut Report, guests: &Guests) -> anyhow::Result<()> {
     let directory = tempfile::tempdir()?;
     let ingress = free_address()?;

@@ -27,20 +27,20 @@ const WARM_UP: u32 = 100;
 /// Pods that have a container at the same time.
 const AT_ONCE: usize = 8;
 
-/// Its first act is a line of output, and its last.
+/// A guest that prints one line and exits.
 const SPEAKS: &str = r#"(module
   (import "wasi_snapshot_preview1" "fd_write" (func $write (param i32 i32 i32 i32) (result i32)))
   (memory (export "memory") 1)
   (data (i32.const 0) "\08\00\00\00\02\00\00\00x\n")
   (func (export "_start") (drop (call $write (i32.const 1) (i32.const 0) (i32.const 1) (i32.const 16)))))"#;
-/// It ends at once.
+/// A guest that exits immediately.
 pub(crate) const ENDS: &str = r#"(module (memory (export "memory") 1) (func (export "_start")))"#;
 
 /// A message for a pod.
 #[derive(Debug)]
 enum Heard {
     Event(RuntimeEvent),
-    /// Output, and when it came.
+    /// Output arrived at this time.
     Output(Instant),
 }
 
@@ -51,7 +51,7 @@ struct Host(BTreeMap<Uid, UnboundedSender<Heard>>);
 impl Host {
     fn give(&self, pod: &Uid, heard: Heard) {
         if let Some(to) = self.0.get(pod) {
-            // A pod that is done does not listen.
+            // A finished pod no longer listens.
             let _ = to.send(heard);
         }
     }
@@ -98,7 +98,7 @@ struct Pod {
     uid: Uid,
     image: &'static str,
     heard: UnboundedReceiver<Heard>,
-    /// Containers so far.
+    /// The number of containers created so far.
     containers: u32,
 }
 
@@ -136,7 +136,7 @@ async fn pods(directory: &std::path::Path, text: &str, count: usize) -> anyhow::
             _ => None,
         })
         .await??;
-        // The first one compiles.
+        // The first container compiles the image.
         for _ in 0..WARM_UP {
             pod.run().await?;
         }
@@ -161,8 +161,8 @@ impl Pod {
         }
     }
 
-    /// Creates a container, starts it, waits for its end and removes it. When it was to be started,
-    /// and when its first output came.
+    /// Creates and starts a container, waits for it to exit, and removes it. Returns when the start
+    /// was requested and when the first output arrived.
     async fn run(&mut self) -> anyhow::Result<(Instant, Option<Instant>)> {
         let id = ContainerId {
             pod: self.uid.clone(),
@@ -227,7 +227,7 @@ pub(super) async fn starts(report: &mut Report) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Containers that end at once, made, started and removed in several pods at a time.
+/// Creates, starts and removes containers that exit immediately, in several pods at a time.
 pub(super) async fn short(report: &mut Report) -> anyhow::Result<()> {
     let directory = tempfile::tempdir()?;
     let pods = pods(directory.path(), ENDS, AT_ONCE).await?;

@@ -1,6 +1,6 @@
-//! Requests to services of WebAssembly through a node port, against a native server, and
-//! `wasmtime serve` with the same modules. Each is in a process that is not the clients', and each
-//! is reached directly and through a node port.
+//! Requests to WebAssembly services through a node port, compared with a native server and with
+//! `wasmtime serve` running the same modules. Each server runs in a different process from the
+//! clients, and is reached both directly and through a node port.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader, Read as _};
@@ -20,14 +20,14 @@ use crate::members::{Extras, Member, WasmNode, free_address};
 use crate::network::{middle, own_address, requests_to, serve_at};
 use crate::{Report, Target};
 
-/// The argument that makes the bench's program the native server.
+/// The argument that runs the bench binary as the native server.
 pub const ARGUMENT: &str = "native";
 
 const CONNECTIONS: usize = 32;
 const REQUESTS: usize = 20_000;
 /// The routes alternate for this many rounds, so that other load affects them alike.
 const ROUNDS: usize = 3;
-/// The node ports: one for each way that leads through one.
+/// One node port for each route that needs one.
 pub(crate) const NODE_PORTS: std::ops::Range<u16> = 30_082..30_092;
 const PATIENCE: Duration = Duration::from_mins(1);
 
@@ -61,7 +61,6 @@ struct Server {
 }
 
 impl Server {
-    /// The native one.
     fn native() -> anyhow::Result<Self> {
         let mut child = Command::new(std::env::current_exe()?)
             .arg(ARGUMENT)
@@ -78,10 +77,10 @@ impl Server {
         Ok(Self { child, address })
     }
 
-    /// `wasmtime serve`, with the settings that it has by itself. Programs that the standard
-    /// library of Rust is in want all of WASI.
+    /// Starts `wasmtime serve` with its default settings. Programs that link Rust's standard
+    /// library need all of WASI.
     ///
-    /// Its priority is the usual one, as that of a node's guests is while they answer.
+    /// It runs at normal priority, as a node's guests do while they serve requests.
     fn wasmtime(module: &Path) -> anyhow::Result<Self> {
         const MISSING: &str = "wasmtime cannot be started; `cargo install wasmtime-cli` has it";
         Command::new("wasmtime")
@@ -250,7 +249,7 @@ pub(super) async fn measure(report: &mut Report, guests: &Guests) -> anyhow::Res
     Ok(())
 }
 
-/// The node's processor time for a request. A single connection shows the cost of waking threads,
+/// Measures the node's CPU time per request. A single connection shows the cost of waking threads,
 /// which many connections hide.
 async fn costs(report: &mut Report, member: &Member, way: &Way) -> anyhow::Result<()> {
     for (connections, requests) in [(1, REQUESTS / 4), (CONNECTIONS, REQUESTS / 2)] {
@@ -274,17 +273,17 @@ async fn costs(report: &mut Report, member: &Member, way: &Way) -> anyhow::Resul
     Ok(())
 }
 
-/// Where a node port is reached.
+/// Returns the address of a node port.
 pub(crate) fn at(port: u16) -> SocketAddr {
     SocketAddr::from(([127, 0, 0, 1], port))
 }
 
-/// The name of the image that serves by this version of WASI.
+/// Returns the name of the image for this WASI version.
 fn image(version: u8) -> String {
     format!("example.com/hello:{version}")
 }
 
-/// A Service's spec that is reached at a node port.
+/// Returns the spec of a NodePort Service.
 fn node_port(node_port: u16, port: u16, selector: &Value) -> Value {
     let mut spec = json!({"type": "NodePort", "ports": [{"port": 80, "targetPort": port, "nodePort": node_port}]});
     if !selector.is_null() {
@@ -293,7 +292,7 @@ fn node_port(node_port: u16, port: u16, selector: &Value) -> Value {
     spec
 }
 
-/// A pod that serves, and its Service.
+/// Creates an HTTP pod and its Service.
 pub(super) async fn serve(api: &Api, name: &str, image: &str, port: u16) -> anyhow::Result<()> {
     let pod = json!({
         "apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "labels": {"app": name}},
@@ -315,8 +314,8 @@ pub(crate) async fn serve_pod(api: &Api, pod: &Value, port: u16) -> anyhow::Resu
     Ok(())
 }
 
-/// Waits for a first answer. Earlier errors, such as those during compilation, count only if it
-/// never comes.
+/// Waits for the first response. Earlier errors, such as those during compilation, are reported
+/// only if no response arrives.
 pub(crate) async fn until_answered(address: SocketAddr) -> anyhow::Result<()> {
     let deadline = Instant::now() + PATIENCE;
     loop {

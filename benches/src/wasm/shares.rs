@@ -15,8 +15,8 @@ use crate::{Report, Target};
 const CONNECTIONS: usize = 32;
 /// The requests between two checks of the clock.
 const REQUESTS: usize = 10_000;
-/// How long the service is asked: the node's figures are of ten seconds and more, and all of that
-/// should lie within.
+/// How long the service is under load. The node's metrics cover ten seconds or more, and that whole
+/// window should fall within this time.
 const ASKED: Duration = Duration::from_secs(40);
 const SPIN: &str = r#"(module (func (export "_start") (loop $again (br $again))))"#;
 const USED: &str = "/apis/metrics.k8s.io/v1beta1/namespaces/default/pods";

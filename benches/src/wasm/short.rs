@@ -1,4 +1,4 @@
-//! Pods that run to their end, through the API.
+//! Pods that run to completion, created through the API.
 
 use std::time::{Duration, Instant};
 
@@ -12,14 +12,14 @@ use crate::objects::{PODS, count, post, send};
 use crate::{Report, Target};
 
 const RUNS: usize = 3_000;
-/// Requests that are on their way at one time.
+/// The number of requests in flight.
 const CONCURRENCY: usize = 64;
 /// The polling interval. Each poll scans all pods.
 const LOOK: Duration = Duration::from_millis(20);
 const PATIENCE: Duration = Duration::from_mins(3);
 const IMAGE: &str = "example.com/ends:1";
 
-/// From the first request until the last one has Succeeded, with fsync.
+/// Measures the time from the first request until the last pod has Succeeded, with fsync.
 pub(super) async fn measure(report: &mut Report) -> anyhow::Result<()> {
     let directory = tempfile::tempdir()?;
     let cluster = Cluster::builder()
@@ -28,7 +28,7 @@ pub(super) async fn measure(report: &mut Report) -> anyhow::Result<()> {
         .node_capacity(64_000, 64 << 30, 5_000)
         .start()
         .await?;
-    // The first one compiles.
+    // The first pod compiles the image.
     run(&cluster, "first", 1).await?;
     let began = Instant::now();
     run(&cluster, "run", RUNS).await?;

@@ -1,5 +1,5 @@
-//! Makes the schema types, the registry rows and the constants of all published kinds from the
-//! tables in `facts/`.
+//! Generates the schema types, registry rows and constants of all published kinds from the tables
+//! in `facts/`.
 //!
 //! `cargo run -p coracle-api --example generate-schema`
 //!
@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::path::Path;
 
-/// The beginnings of full type names, which the table leaves out.
+/// Prefixes of fully qualified type names, which the table omits.
 const PREFIXES: [&str; 4] = [
     "io.k8s.api.",
     "io.k8s.apimachinery.pkg.apis.",
@@ -24,15 +24,15 @@ const PREFIXES: [&str; 4] = [
     "io.k8s.kube-aggregator.pkg.apis.",
 ];
 
-/// The feature gates that are on by default in Kubernetes 1.36; values of fields of any other are
-/// read and dropped.
+/// The feature gates that are on by default in Kubernetes 1.36. Fields behind any other gate are
+/// parsed and then dropped.
 const GATES_ON: &[&str] = &[
     "CRDValidationRatcheting",
     "CSIServiceAccountTokenSecrets",
     "CSIStorageCapacity",
     "ContainerRestartRules",
-    // Off, but a claim must lose its whole `dataSourceRef`, not only the namespace. The rules of
-    // claims drop it.
+    // This gate is off, but a claim must lose its whole `dataSourceRef`, not only the namespace.
+    // The rules for claims drop the field instead.
     "CrossNamespaceVolumeDataSource",
     "CustomResourceFieldSelectors",
     "DRAAdminAccess",
@@ -59,7 +59,8 @@ const GATES_ON: &[&str] = &[
     "VolumeAttributesClass",
 ];
 
-/// The types that are one value under server-side apply wherever they stand (`+structType=atomic`).
+/// The types that server-side apply treats as one value wherever they appear
+/// (`+structType=atomic`).
 const ATOMIC: &[&str] = &[
     "admissionregistration.v1.MatchResources",
     "admissionregistration.v1.NamedRuleWithOperations",
@@ -90,7 +91,7 @@ const ATOMIC: &[&str] = &[
     "rbac.v1.Subject",
 ];
 
-/// The groups in the order of discovery.
+/// The API groups, in the order that discovery lists them.
 const GROUPS: &[&str] = &[
     "",
     "apiregistration.k8s.io",
@@ -115,7 +116,7 @@ const GROUPS: &[&str] = &[
     "flowcontrol.apiserver.k8s.io",
 ];
 
-/// The resources where a PUT of an object that is not there creates it.
+/// The resources for which a PUT creates the object if it does not exist.
 const CREATE_ON_UPDATE: [&str; 10] = [
     "clusterrolebindings",
     "clusterroles",
@@ -186,7 +187,7 @@ fn write(path: &Path, text: &str) -> Result<(), AnyError> {
     std::fs::write(path, text).map_err(|error| format!("{}: {error}", path.display()).into())
 }
 
-/// `io.k8s.api.core.v1.Pod` as the table names it: `core.v1.Pod`.
+/// Shortens a type name for the table: `io.k8s.api.core.v1.Pod` becomes `core.v1.Pod`.
 fn short(name: &str) -> &str {
     PREFIXES
         .iter()
@@ -194,7 +195,7 @@ fn short(name: &str) -> &str {
         .unwrap_or(name)
 }
 
-/// Whether a row's type belongs to an API group, and is no scalar (which are shapes of their own).
+/// Whether a row's type belongs to an API group and is not a scalar. Scalars have their own shapes.
 fn type_is_kept(row: &Row) -> bool {
     PREFIXES
         .iter()
@@ -228,6 +229,8 @@ fn schema_table(schema: &[Row], proto_only: &[Row]) -> Result<String, AnyError> 
         let flag = if ATOMIC.contains(&name) { "\ta" } else { "" };
         writeln!(out, "{name}{flag}")?;
         for row in &rows {
+            // In Go, an ephemeral container gets its fields from an embedded copy of `Container`,
+            // so take the Go declarations from there.
             let go = if name == "core.v1.EphemeralContainer" {
                 container
                     .iter()
@@ -280,7 +283,7 @@ fn shape(json_type: &str) -> Result<String, AnyError> {
     .to_owned())
 }
 
-/// One field; `go` is the row that knows how Go declares it.
+/// Formats the line for one field. `go` is the row that describes the field's Go declaration.
 fn field_line(row: &Row, go: &Row) -> Result<String, AnyError> {
     let shape = shape(&row["json_type"])?;
     let mut flags = String::new();
@@ -291,14 +294,14 @@ fn field_line(row: &Row, go: &Row) -> Result<String, AnyError> {
     };
     flag(row["required"] == "1", 'r');
     let (pointer, omit_empty) = match (go["go_pointer"].as_str(), go["omitempty"].as_str()) {
-        // Declared in an embedded struct: apiVersion, kind and name are texts, the members of
-        // unions are pointers.
+        // The field is declared in an embedded struct: `apiVersion`, `kind` and `name` are strings,
+        // and union members are pointers.
         ("", _) => (shape.contains('.'), true),
         (pointer, omit_empty) => (pointer == "1", omit_empty == "1"),
     };
     flag(pointer, 'p');
     flag(omit_empty, 'o');
-    // The one built-in field with `omitzero`: every other time of value zero is written as null.
+    // This is the only built-in field with `omitzero`. Every other zero time is written as null.
     flag(
         row["field"] == "creationTimestamp" && row["type"].ends_with(".ObjectMeta"),
         'z',
@@ -331,8 +334,8 @@ fn field_line(row: &Row, go: &Row) -> Result<String, AnyError> {
     ))
 }
 
-/// A protobuf member that nests fields that JSON has side by side: its number, and the numbers and
-/// names of its own members.
+/// Formats the line for a protobuf field that nests fields which are inlined in JSON. The line has
+/// the field's number, followed by the numbers and names of the nested fields.
 fn nested_line(
     member: &Row,
     fields: &[&Row],
@@ -341,7 +344,7 @@ fn nested_line(
 ) -> Option<String> {
     let (package, _) = member["type"].rsplit_once('.')?;
     let message = format!("{package}.{}", member["proto_type"]);
-    // The message nests another one in its turn.
+    // The nested message itself nests another one.
     if schema.iter().any(|row| row["type"] == message)
         && proto_only.iter().any(|row| row["type"] == message)
         && !fields.is_empty()
@@ -383,7 +386,7 @@ fn registry_table(resources: &[Row]) -> Result<String, AnyError> {
     for row in resources {
         let group = row["group"].as_str();
         let plural = row["plural"].as_str();
-        // Events are kept once, as core/v1; events.k8s.io is another view of them.
+        // Events are stored once, as core/v1. The group events.k8s.io is another view of them.
         let stored_group = if plural == "events" { "" } else { group };
         let put_creates = if CREATE_ON_UPDATE.contains(&plural) {
             "1"
@@ -410,7 +413,7 @@ fn registry_table(resources: &[Row]) -> Result<String, AnyError> {
     Ok(out)
 }
 
-/// The constants of every resource, in its preferred version.
+/// Generates the constants for every resource, in its preferred version.
 fn constants(resources: &[Row]) -> Result<String, AnyError> {
     let mut lines = BTreeMap::new();
     for row in resources {
@@ -418,10 +421,12 @@ fn constants(resources: &[Row]) -> Result<String, AnyError> {
             ["group", "version", "plural", "kind"].map(|column| &row[column]);
         let mut many = constant_name(plural, kind);
         let mut one = constant_name(kind, kind);
+        // The plural and the kind can be the same word, as for `Endpoints`.
         if many == one {
             one.push_str("_KIND");
         }
         write!(many, ", {one}")?;
+        // Rows are sorted by descending version, so the first one is the preferred version.
         lines
             .entry(many)
             .or_insert_with(|| format!("{group:?} {version:?} {plural:?} {kind:?}"));
@@ -435,8 +440,8 @@ fn constants(resources: &[Row]) -> Result<String, AnyError> {
     Ok(out + "}\n")
 }
 
-/// `word` in upper case, parted where the kind's words begin: `csinodes` of `CSINode` is
-/// `CSI_NODES`.
+/// Converts `word` to upper case and splits it at the kind's word boundaries. For the kind
+/// `CSINode`, `csinodes` becomes `CSI_NODES`.
 fn constant_name(word: &str, kind: &str) -> String {
     let is = |at: usize, case: fn(&u8) -> bool| kind.as_bytes().get(at).is_some_and(case);
     let mut name = String::new();

@@ -1,9 +1,9 @@
-//! Server-side apply and the record of field ownership, as pure functions on JSON values and the
-//! schema table.
+//! Server-side apply and field ownership tracking, as pure functions of JSON values and the schema
+//! table.
 //!
-//! The rules are those of Kubernetes' structured-merge-diff and of its `managedfields` package.
-//! Nothing here defaults, validates, stores or reads a clock: an applied object still has to be
-//! defaulted and validated by the caller.
+//! The rules follow Kubernetes' structured-merge-diff and its `managedfields` package. This module
+//! does not set defaults, validate, store objects or read a clock. The caller must default and
+//! validate the applied object.
 
 mod check;
 mod compare;
@@ -45,29 +45,29 @@ use crate::{Cause, Reason, Status, StatusDetails};
 
 /// The manager of everything that an object held before its first apply.
 const BEFORE_FIRST_APPLY: &str = "before-first-apply";
-/// The bytes of misfits or conflicts from which an error lists no more. Each repeats its path and
-/// its manager, which may be long.
+/// The size in bytes at which an error stops listing schema mismatches or conflicts. Each item
+/// repeats its path and manager, which may be long.
 const LISTED_BYTES_MAX: usize = 256 << 10;
 
-/// An apply.
+/// The parameters of a server-side apply request.
 #[derive(Clone, Copy, Debug)]
 pub struct ApplyOptions<'a> {
-    /// The `fieldManager`, which must not be empty: the caller has checked that.
+    /// The `fieldManager`. The caller must check that it is not empty.
     pub manager: &'a str,
-    /// Whether fields are taken from other managers rather than refused.
+    /// Whether to take conflicting fields from other managers instead of rejecting the request.
     pub force: bool,
     /// Whether the manager takes kubectl's place, and gets the result of a client-side
     /// `kubectl apply`.
     ///
-    /// The fields of kubectl's commands cause no conflict. The fields of kubectl's last apply count
-    /// as the manager's own, and a null removes a field that either has set. Kubernetes has no such
-    /// option, and it is not for subresources.
+    /// Fields set by kubectl commands do not conflict. Fields from kubectl's last apply count as
+    /// the manager's own, and a null removes a field that either of them has set. Kubernetes has no
+    /// such option. It must not be used for subresources.
     pub replaces_kubectl: bool,
-    /// The `apiVersion` that the request's path names.
+    /// The `apiVersion` from the request path.
     pub api_version: &'a str,
-    /// The kind that the request's path names.
+    /// The kind from the request path.
     pub kind: &'a str,
-    /// The subresource that is written, empty for the object itself.
+    /// The subresource being written, or empty for the object itself.
     pub subresource: &'a str,
     /// The time of the write, which is recorded in whole seconds.
     pub time: Timestamp,
@@ -79,24 +79,24 @@ pub struct ApplyOptions<'a> {
 /// One field that another manager owns.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Conflict {
-    /// The manager, as messages name it: `"kubectl" using apps/v1`.
+    /// The manager as it appears in messages, such as `"kubectl" using apps/v1`.
     pub manager: String,
-    /// The field.
+    /// The path of the conflicting field.
     pub path: Vec<PathElement>,
 }
 
 impl Conflict {
-    /// The field, as in `.spec.template.spec.containers[name="c"].image`.
+    /// Formats the field's path, such as `.spec.template.spec.containers[name="c"].image`.
     pub fn field(&self) -> String {
         self.path.iter().map(ToString::to_string).collect()
     }
 }
 
-/// Why a configuration was not applied; the texts are Kubernetes' own.
+/// The reason why a configuration was not applied. The messages match those of Kubernetes.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ApplyError {
-    /// 400: the configuration is of another kind or version than the path says.
+    /// 400: the configuration's kind or version does not match the request path.
     #[error("invalid object type: {found}")]
     WrongType {
         /// The stated kind, as Go prints it: `apps/v2, Kind=Deployment`.
@@ -111,12 +111,12 @@ pub enum ApplyError {
     /// 500 without a reason: the configuration does not fit the schema.
     #[error("failed to create typed patch object ({object}): {}", misfit_message(.misfits))]
     Misfits {
-        /// Which object: `<namespace>/<name>; <kind>`.
+        /// The object, in the form `<namespace>/<name>; <kind>`.
         object: String,
         /// The mismatches with the schema.
         misfits: Vec<Misfit>,
     },
-    /// 500 without a reason: the live object's managed fields do not read.
+    /// 500 without a reason: the live object's managed fields cannot be decoded.
     #[error("failed to decode managed fields: {0}")]
     Record(managed_fields::DecodeError),
 }
@@ -175,8 +175,8 @@ impl From<ApplyError> for Status {
     }
 }
 
-/// The object that a configuration makes of the live one, or a new one where there is none; with
-/// its `metadata.managedFields`.
+/// Applies a configuration to the live object, or creates a new object if there is none. The result
+/// includes `metadata.managedFields`.
 ///
 /// `config` is everything that the manager wants, `apiVersion`, `kind` and `metadata.name`
 /// included. Apply removes the fields that the manager no longer lists, unless another manager owns
@@ -219,6 +219,8 @@ pub fn apply_across(
         base[name] = Value::String(value.to_owned());
     }
     let mut managed = Managed::decode(record.as_ref()).map_err(ApplyError::Record)?;
+    // An existing object without managed fields gets a placeholder owner, so that its current
+    // values still cause conflicts.
     if live.is_some() && managed.entries.is_empty() {
         managed = synthetic(
             schema,
@@ -260,8 +262,8 @@ pub fn apply_across(
     Ok(object)
 }
 
-/// Refuses a configuration that no live object could take. `expected` is its `apiVersion` and its
-/// kind.
+/// Rejects a configuration that is invalid regardless of the live object. `expected` is the
+/// required `apiVersion` and kind.
 pub fn check_config(
     schema: &Schema,
     type_id: TypeId,
@@ -290,7 +292,7 @@ pub fn check_config(
     Err(ApplyError::Misfits { object, misfits })
 }
 
-/// A kind as Go prints it: the core group is an empty text before the slash.
+/// Formats a kind as Go does, with an empty string before the slash for the core group.
 fn go_kind(api_version: &str, kind: &str) -> String {
     let slash = if api_version.contains('/') { "" } else { "/" };
     format!("{slash}{api_version}, Kind={kind}")
@@ -312,7 +314,7 @@ struct Apply<'a> {
     schema: &'a Schema,
     type_id: TypeId,
     spec: Spec<'a>,
-    /// The live object without its record.
+    /// The live object without its managed fields.
     base: &'a Value,
     config: &'a Value,
     managed: &'a Managed,
@@ -320,7 +322,7 @@ struct Apply<'a> {
 }
 
 impl Apply<'_> {
-    /// The fields of `excused` change their manager without a conflict.
+    /// Runs the apply. Fields in `excused` may change owner without a conflict.
     fn run(
         &self,
         force: bool,
@@ -335,6 +337,8 @@ impl Apply<'_> {
             options.subresource,
         );
         let mut managed = self.managed.clone();
+        // Remove this manager's entry, so that `managed` holds only the other owners during pruning
+        // and conflict detection.
         let previous = managed.entries.remove(&me);
         let mut mine = field_set(self.schema, self.spec, self.config);
         if let Some(reset) = reset_fields(options.subresource, options.status_subresource) {
@@ -343,8 +347,8 @@ impl Apply<'_> {
         let mut object = merge::merge(self.schema, self.spec, Some(self.base), self.config);
         if let Some(previous) = &previous {
             let pruned = self.prune(object, previous, &mine, &managed, versions);
-            // No manager owns an empty list, so pruning removes it. A null takes effect only once
-            // pruning has emptied its place.
+            // Merge again: pruning removes empty lists, which no manager owns, and a null takes
+            // effect only after pruning has emptied its field.
             object = merge::merge(self.schema, self.spec, Some(&pruned), self.config);
         }
         let comparison = compare_owned(
@@ -371,7 +375,7 @@ impl Apply<'_> {
         let mine = without_unowned(mine);
         if !mine.is_empty() {
             let now = Some(options.time.truncate_to_secs());
-            // An apply that changes nothing leaves no trace in time.
+            // An apply that changes nothing keeps the previous timestamp.
             let time = match previous {
                 Some(previous) if object == *self.base => previous.time,
                 _ => now,
@@ -401,6 +405,9 @@ impl Apply<'_> {
             *fields = std::mem::take(fields).union(entry.fields.clone());
         }
         let beside = owned.get(previous.api_version.as_str());
+        // Converting between versions is only necessary if the previous apply used a version that
+        // no current owner uses, or if it has dropped fields that an owner in another version may
+        // hold.
         if beside
             .is_none_or(|fields| owned.len() > 1 && !previous.fields.difference(fields).is_empty())
             && let Some(pruned) = prune::prune_across(&object, previous, &owned, versions)
@@ -434,7 +441,7 @@ impl Apply<'_> {
     }
 }
 
-/// What others own of what would change.
+/// Lists the changed fields that other managers own.
 fn conflicts(managed: &Managed, changes: &Changes, excused: &FieldSet) -> Vec<Conflict> {
     let mut conflicts = Vec::new();
     let mut bytes = 0;

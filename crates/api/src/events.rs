@@ -1,8 +1,7 @@
-//! Recording Events: equal ones are counted together, similar ones combined, and a flood is
-//! dropped.
+//! Records Events. Identical events are counted, similar ones are combined, and floods are dropped.
 //!
-//! The recorder is a value that returns writes; it writes nothing and reads no clock. The rules are
-//! those of client-go's legacy recorder (`k8s.io/client-go/tools/record`).
+//! The recorder only returns the writes to make. It does no IO and reads no clock. The rules follow
+//! client-go's legacy recorder (`k8s.io/client-go/tools/record`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -15,18 +14,19 @@ use serde_json::{Value, json};
 use crate::resources::kind_of;
 use crate::{ObjectKey, Uid};
 
-/// How many events, groups of similar events, and sources are remembered: client-go's bound.
+/// The size of each cache of events, groups of similar events, and sources, as in client-go.
 const REMEMBERED_MAX: usize = 4096;
-/// How many different messages of one reason are recorded one by one within [`SIMILAR_WITHIN`].
+/// The number of distinct messages with one reason that are recorded individually within
+/// [`SIMILAR_WITHIN`].
 const SIMILAR_MAX: usize = 10;
-/// A group of similar events that was quiet for this long begins anew.
+/// A group of similar events is reset after this long without a new event.
 const SIMILAR_WITHIN: Duration = Duration::from_mins(10);
-/// How many events of one source about one object may come at once.
+/// The number of events that one source may record about one object in a burst.
 const BURST: u32 = 25;
-/// After that, one may come every five minutes.
+/// After a burst, one more event is allowed every five minutes.
 const REFILL_MILLIS: u64 = 300_000;
-/// An event that was last written this long ago may be gone (they live for an hour), so it is
-/// created anew.
+/// An Event that was last written this long ago is created again instead of patched. Events expire
+/// after an hour, so it may no longer exist.
 const COUNTED_WITHIN: Duration = Duration::from_mins(55);
 /// The message prefix of a combined event.
 const COMBINED: &str = "(combined from similar events): ";
@@ -34,7 +34,7 @@ const COMBINED: &str = "(combined from similar events): ";
 /// The type of an Event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum EventType {
-    /// Something happened as it should.
+    /// An expected occurrence.
     Normal,
     /// Something needs attention.
     Warning,
@@ -52,22 +52,22 @@ impl fmt::Display for EventType {
 /// An Event to record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EventRecord {
-    /// The Event's object.
+    /// The object that the Event is about.
     pub regarding: ObjectKey,
-    /// The uid of that object (a node's own name for a node's events, as kubelets do).
+    /// The UID of that object. For a node, this is the node's name, as with kubelets.
     pub uid: Option<Uid>,
-    /// The part of the object that it is about, as in `spec.containers{web}`.
+    /// The part of the object that the Event is about, such as `spec.containers{web}`.
     pub field_path: Option<String>,
     /// Normal or warning.
     pub event_type: EventType,
-    /// One CamelCase word.
+    /// A machine-readable reason, as one CamelCase word.
     pub reason: &'static str,
-    /// A sentence for people.
+    /// A human-readable description.
     pub message: String,
 }
 
 impl EventRecord {
-    /// An event about a whole object.
+    /// Creates an event about a whole object.
     pub fn new(
         regarding: &ObjectKey,
         uid: Option<&Uid>,
@@ -87,7 +87,7 @@ impl EventRecord {
     }
 }
 
-/// The write for an Event.
+/// The API request that records an Event.
 #[derive(Clone, Debug, PartialEq)]
 pub enum EventWrite {
     /// POST this `v1` Event to this namespace.
@@ -97,7 +97,7 @@ pub enum EventWrite {
         /// The Event, with `kind` and `apiVersion`.
         object: Value,
     },
-    /// PATCH (merge) an Event that was written before.
+    /// Update an earlier Event with a merge PATCH.
     Count {
         /// The namespace.
         namespace: String,
@@ -112,7 +112,7 @@ pub enum EventWrite {
 type Source = (Arc<str>, Option<Arc<str>>, ObjectKey, Option<Uid>);
 /// The key of similar events.
 type Group = (Source, Option<String>, EventType, &'static str);
-/// The key of equal events; combined ones have no message of their own.
+/// The key of identical events. Combined events have no message in their key.
 type Identity = (Group, Option<String>);
 
 #[derive(Debug)]
@@ -130,20 +130,20 @@ struct Written {
 
 type Tokens = TokenBucket<BURST, REFILL_MILLIS>;
 
-/// Turns occurrences into writes of Events. Its state is bounded, and may be lost without harm.
+/// Turns occurrences into Event writes. Its state has a limited size and can safely be lost.
 #[derive(Debug, Default)]
 pub struct EventRecorder {
     similar: Recent<Group, Similar>,
     written: Recent<Identity, Written>,
     tokens: Recent<Source, Tokens>,
-    /// The number in the last name: names rise, so that a list sorted by name is in chronological
-    /// order.
+    /// The number in the most recent name. It always increases, so that sorting by name gives
+    /// chronological order.
     last_number: u64,
 }
 
 impl EventRecorder {
-    /// Decides the write for one event of `component` (on `host`, for a node's agent); `None` when
-    /// its source is flooding.
+    /// Returns the write for one event from `component`, or `None` if the source is over its rate
+    /// limit. A node's agent also passes its `host`.
     pub fn record(
         &mut self,
         component: &str,
@@ -200,7 +200,8 @@ impl EventRecorder {
         Some(EventWrite::Create { namespace, object })
     }
 
-    /// An Event that [`EventWrite::Count`] named is gone: the next equal one is created anew.
+    /// Forgets an Event that [`EventWrite::Count`] found missing, so that the next identical event
+    /// creates a new one.
     pub fn forget(&mut self, name: &str) {
         self.written.retain(|written| written.name != name);
     }
@@ -231,8 +232,9 @@ impl EventRecorder {
         false
     }
 
-    /// `<object>.<nanoseconds in hexadecimal>`. The last 16 bits (about 65 microseconds) are drawn,
-    /// because other components record too, and virtual time stands still.
+    /// Returns `<object>.<nanoseconds in hexadecimal>`. The low 16 bits (about 65 microseconds) are
+    /// random to avoid collisions, because other components also record events and virtual time may
+    /// stand still.
     fn event_name(&mut self, record: &EventRecord, now: Timestamp, rng: &mut Rng) -> String {
         let drawn = now.as_nanos().cast_unsigned() & !0xffff | rng.below(1 << 16);
         self.last_number = drawn.max(self.last_number.saturating_add(1));
@@ -303,7 +305,7 @@ fn event_object(
     })
 }
 
-/// A map of at most [`REMEMBERED_MAX`] entries that forgets the least recently used.
+/// An LRU cache with at most [`REMEMBERED_MAX`] entries.
 #[derive(Debug)]
 struct Recent<K, V> {
     entries: BTreeMap<K, (u64, V)>,

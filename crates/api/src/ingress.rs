@@ -1,5 +1,5 @@
-//! The hosts of Ingresses, and the namespace that each belongs to. Admission and the Ingress
-//! controller share this rule.
+//! Decides which namespace owns each Ingress host. Admission and the Ingress controller share this
+//! rule.
 //!
 //! Kubernetes leaves conflicts between Ingresses to the controller. Without an owner, any namespace
 //! could take `/login` of any host.
@@ -15,8 +15,8 @@ use crate::Object;
 pub const CONTROLLER: &str = "coracle.dev/ingress";
 /// The annotation that named an Ingress's class before `spec.ingressClassName` existed.
 pub const CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
-/// An annotation of an IngressClass: hosts that all namespaces may use, separated by commas. An
-/// entry is a host, a wildcard, or `*` for all.
+/// The IngressClass annotation that lists, separated by commas, the hosts that all namespaces may
+/// use. An entry is a host, a wildcard, or `*` for all hosts.
 pub const SHARED_HOSTS: &str = "coracle.dev/shared-hosts";
 
 /// The fields of an Ingress that decide which hosts it claims.
@@ -51,13 +51,13 @@ struct Rule {
 pub struct Hosts {
     classes: BTreeSet<String>,
     shared: BTreeSet<String>,
-    /// The namespace of each host; a wildcard keeps its star.
+    /// The namespace that owns each host. Wildcards are stored with their `*`.
     owners: BTreeMap<String, String>,
 }
 
 impl Hosts {
-    /// Reads all IngressClasses and Ingresses; `decode` may use a cache. Also returns the served
-    /// Ingresses, the oldest first.
+    /// Computes the owners from all IngressClasses and Ingresses. `decode` may use a cache. Also
+    /// returns the served Ingresses, oldest first.
     pub fn of<'a>(
         classes: impl Iterator<Item = &'a Arc<Object>>,
         ingresses: impl Iterator<Item = &'a Arc<Object>>,
@@ -79,6 +79,8 @@ impl Hosts {
         let mut served: Vec<_> = ingresses
             .filter(|object| object.metadata().deletion_timestamp.is_none())
             .collect();
+        // The oldest Ingress wins a host. The key breaks ties, so the result does not depend on the
+        // input order.
         served.sort_by_key(|object| (object.metadata().creation_timestamp, object.key()));
         served.retain(|object| {
             let Some(claim) = decode(object).filter(|claim| hosts.serves(claim)) else {
@@ -95,8 +97,8 @@ impl Hosts {
         (hosts, served)
     }
 
-    /// The hosts of an Ingress's rules; none if another controller serves it. A rule without a host
-    /// claims nothing.
+    /// Returns the hosts in an Ingress's rules, or none if another controller serves it. A rule
+    /// without a host claims nothing.
     pub fn claimed_by<'a>(&self, claim: &'a Claim) -> BTreeSet<&'a str> {
         let rules = claim
             .spec
@@ -110,10 +112,12 @@ impl Hosts {
             .collect()
     }
 
-    /// The namespace that has a host in lower case, by its name or else by a wildcard. `None` for a
-    /// free or shared host.
+    /// Returns the namespace that owns a lowercase host, by exact name or else through a wildcard.
+    /// Returns `None` if the host is unclaimed or shared.
     pub fn owner(&self, host: &str) -> Option<&str> {
         let wildcard = wildcard_of(host).unwrap_or_default();
+        // A class without the annotation adds an empty entry, which must not match a host that has
+        // no wildcard.
         let is_shared = |entry: &str| !entry.is_empty() && self.shared.contains(entry);
         if [host, &wildcard, "*"].into_iter().any(is_shared) {
             return None;
@@ -124,7 +128,7 @@ impl Hosts {
             .map(String::as_str)
     }
 
-    /// Whether the Ingresses of a namespace may get requests for a host in lower case.
+    /// Whether the Ingresses of a namespace may receive requests for a lowercase host.
     pub fn allows(&self, host: &str, namespace: &str) -> bool {
         self.owner(host).is_none_or(|owner| owner == namespace)
     }
@@ -149,8 +153,8 @@ pub fn wildcard_of(host: &str) -> Option<String> {
     host.split_once('.').map(|(_, rest)| format!("*.{rest}"))
 }
 
-/// The message for a host of another namespace, with the remedy. It does not name that namespace,
-/// which the user may not see.
+/// Returns the error message for a host that another namespace owns, including the fix. The message
+/// omits that namespace, which the user may not be allowed to see.
 pub fn host_is_taken(host: &str) -> String {
     format!(
         "host {host:?} belongs to another namespace; an administrator can share it with \

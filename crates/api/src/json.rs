@@ -1,16 +1,17 @@
 //! Small accessors for objects as JSON values.
 //!
-//! Go's zero value counts as absent where Kubernetes has no pointer: an empty text, a zero.
+//! Where Kubernetes does not use a pointer, Go's zero value (an empty string or 0) counts as
+//! absent.
 
 use serde_json::{Map, Value};
 
 use crate::Gvk;
 
-/// Up to this many fields, a scan for an equal name beats the ordered search, because most names
+/// Up to this many fields, a linear scan is faster than the ordered search, because most names
 /// differ in length.
 const SCANNED_FIELDS: usize = 16;
 
-/// The same as `value[field]`, and faster on small objects.
+/// Equivalent to `value[field]`, but faster on small objects.
 #[inline]
 pub fn member<'a>(value: &'a Value, field: &str) -> &'a Value {
     static NULL: Value = Value::Null;
@@ -23,7 +24,7 @@ pub fn member<'a>(value: &'a Value, field: &str) -> &'a Value {
     }
 }
 
-/// The text of a field, empty where it is absent.
+/// Returns a string field, or an empty string if it is absent.
 #[inline]
 pub fn text<'a>(value: &'a Value, field: &str) -> &'a str {
     member(value, field).as_str().unwrap_or_default()
@@ -35,28 +36,28 @@ pub fn items<'a>(value: &'a Value, field: &str) -> &'a [Value] {
     list(member(value, field))
 }
 
-/// The items of a value that is a list; none for any other value.
+/// Returns the items of a list, or an empty slice for any other value.
 #[inline]
 pub fn list(value: &Value) -> &[Value] {
     value.as_array().map_or(&[], Vec::as_slice)
 }
 
-/// The texts in a list field. It skips items of other types.
+/// Iterates over the strings in a list field, skipping items of other types.
 pub fn texts<'a>(value: &'a Value, field: &str) -> impl Iterator<Item = &'a str> + Clone + use<'a> {
     items(value, field).iter().filter_map(Value::as_str)
 }
 
-/// The same as owned strings.
+/// Like [`texts`], but collects owned strings.
 pub fn strings(value: &Value, field: &str) -> Vec<String> {
     texts(value, field).map(str::to_owned).collect()
 }
 
-/// The integer of a field, zero where it is absent.
+/// Returns an integer field, or zero if it is absent.
 pub fn number(value: &Value, field: &str) -> i64 {
     member(value, field).as_i64().unwrap_or(0)
 }
 
-/// The value at a path of names that dots part, such as `spec.replicas`; null where it is absent.
+/// Returns the value at a dot-separated path such as `spec.replicas`, or null if it is absent.
 pub fn at<'a>(value: &'a Value, path: &str) -> &'a Value {
     path.split('.').fold(value, member)
 }
@@ -69,7 +70,7 @@ pub fn condition<'a>(object: &'a Value, kind: &str) -> &'a Value {
         .unwrap_or(&Value::Null)
 }
 
-/// The items of a list field, to change them.
+/// Returns the items of a list field mutably.
 pub fn items_mut<'a>(value: &'a mut Value, field: &str) -> &'a mut [Value] {
     value
         .get_mut(field)
@@ -83,8 +84,8 @@ pub fn entries<'a>(value: &'a Value, field: &str) -> impl Iterator<Item = (&'a S
     member(value, field).as_object().into_iter().flatten()
 }
 
-/// An object field, made empty where it is absent or null. A value that is not an object stays
-/// unchanged.
+/// Returns an object field mutably, inserting an empty object if it is absent or null. A value of
+/// another type is left unchanged.
 pub fn object_mut<'a>(value: &'a mut Value, field: &str) -> Option<&'a mut Value> {
     let slot = value.as_object_mut()?.entry(field).or_insert(Value::Null);
     if slot.is_null() {
@@ -93,7 +94,7 @@ pub fn object_mut<'a>(value: &'a mut Value, field: &str) -> Option<&'a mut Value
     Some(slot)
 }
 
-/// A field where it is there and not null.
+/// Returns a field mutably if it is present and not null.
 pub fn present_mut<'a>(value: &'a mut Value, field: &str) -> Option<&'a mut Value> {
     value.get_mut(field).filter(|field| !field.is_null())
 }
@@ -103,7 +104,7 @@ pub fn default(value: &mut Value, field: &str, to: impl Into<Value>) {
     default_if(value, field, to, Value::is_null);
 }
 
-/// Sets a field that is absent, null, an empty text or zero.
+/// Sets a field that is absent, null, an empty string or zero.
 pub fn default_zero(value: &mut Value, field: &str, to: impl Into<Value>) {
     default_if(value, field, to, |old| {
         old.is_null() || old.as_str() == Some("") || old.as_i64() == Some(0)
@@ -119,7 +120,7 @@ fn default_if(value: &mut Value, field: &str, to: impl Into<Value>, is_unset: fn
     }
 }
 
-/// Sets a field; null removes it.
+/// Sets a field, or removes it if the new value is null.
 pub fn set(value: &mut Value, field: &str, to: impl Into<Value>) {
     if let Some(map) = value.as_object_mut() {
         match to.into() {
@@ -133,7 +134,7 @@ pub fn set(value: &mut Value, field: &str, to: impl Into<Value>) {
     }
 }
 
-/// Appends an item to a list field, which it makes where it is absent.
+/// Appends an item to a list field, creating the list if it is absent.
 pub fn push(value: &mut Value, field: &str, item: impl Into<Value>) {
     match value.get_mut(field) {
         Some(Value::Array(list)) => list.push(item.into()),
@@ -141,7 +142,7 @@ pub fn push(value: &mut Value, field: &str, item: impl Into<Value>) {
     }
 }
 
-/// The same, unless the list has the item.
+/// Like [`push`], but does nothing if the list already contains the item.
 pub fn include(value: &mut Value, field: &str, item: impl Into<Value>) {
     let item = item.into();
     if !items(value, field).contains(&item) {
@@ -149,7 +150,7 @@ pub fn include(value: &mut Value, field: &str, item: impl Into<Value>) {
     }
 }
 
-/// Restores a field's old value, or its absence.
+/// Restores a field to its old value, or removes it if it was absent.
 pub fn restore(value: &mut Value, old: &Value, field: &str) {
     // Comparing is cheaper than copying, and most clients leave such a field alone.
     if old[field].is_null() || value[field] != old[field] {
@@ -157,7 +158,7 @@ pub fn restore(value: &mut Value, old: &Value, field: &str) {
     }
 }
 
-/// Gives a value the `kind` and `apiVersion` of a kind.
+/// Sets the `kind` and `apiVersion` of a value.
 pub fn set_kind(gvk: &Gvk, value: &mut Value) {
     if let Some(map) = value.as_object_mut() {
         map.insert("kind".into(), gvk.kind.to_string().into());

@@ -19,7 +19,8 @@ pub struct GroupVersion {
 }
 
 impl GroupVersion {
-    /// The path of an object, not yet percent-encoded, or of its collection if `name` is empty.
+    /// Returns the URL path of an object, or of its collection if `name` is empty. The path is not
+    /// percent-encoded.
     pub fn path(&self, plural: &str, namespace: Option<&str>, name: &str) -> String {
         let root = if self.group.is_empty() {
             "/api"
@@ -43,8 +44,8 @@ impl GroupVersion {
         }
     }
 
-    /// Reads an `apiVersion`: `v1` or `apps/v1`; `None` when it has more than one slash or an empty
-    /// version.
+    /// Parses an `apiVersion` such as `v1` or `apps/v1`. Returns `None` if it has more than one
+    /// slash or an empty part.
     pub fn parse(api_version: &str) -> Option<Self> {
         let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
         if version.is_empty()
@@ -113,8 +114,9 @@ impl GroupResource {
     }
 }
 
-/// Orders as `str` does. Every lookup compares resources, and most need no `memcmp`: they are
-/// empty, identical or start differently.
+/// Compares strings in the same order as `str`. Every lookup compares resources, and most
+/// comparisons can skip `memcmp` because the strings are empty, identical or differ in the first
+/// byte.
 #[inline]
 pub(crate) fn compare(a: &str, b: &str) -> Ordering {
     if a.is_empty() || b.is_empty() || a.as_ptr() == b.as_ptr() {
@@ -151,7 +153,7 @@ impl Hash for GroupResource {
     }
 }
 
-/// `deployments.apps`, or `pods` for the core group: how messages name a resource.
+/// Formats the resource as messages do: `deployments.apps`, or `pods` for the core group.
 impl fmt::Display for GroupResource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.group.is_empty() {
@@ -162,8 +164,8 @@ impl fmt::Display for GroupResource {
     }
 }
 
-/// The key of a stored object. Keys order by resource, namespace, name, which is the order of every
-/// LIST.
+/// The key of a stored object. Keys sort by resource, namespace and name, which is the order of
+/// every LIST.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ObjectKey {
     /// The resource.
@@ -176,17 +178,18 @@ pub struct ObjectKey {
     pub name: Arc<str>,
 }
 
-/// A text that borrows from the input where the format allows it.
+/// A string that borrows from the input if the format allows it.
 #[derive(Deserialize)]
 pub(crate) struct Text<'a>(#[serde(borrow)] pub(crate) Cow<'a, str>);
 
-/// serde's own `Arc<str>` allocates twice, and every member decodes the keys of every write.
+/// Deserializes an `Arc<str>` with one allocation. serde's implementation allocates twice, and
+/// every member decodes the keys of every write.
 fn shared_text<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Arc<str>, D::Error> {
     Text::deserialize(deserializer).map(|text| text.0.into())
 }
 
 impl ObjectKey {
-    /// The key of an object; `namespace` is empty for a cluster-scoped one.
+    /// Creates a key. `namespace` is empty for a cluster-scoped object.
     pub fn new(resource: GroupResource, namespace: &str, name: &str) -> Self {
         Self {
             resource,
@@ -196,7 +199,7 @@ impl ObjectKey {
     }
 }
 
-/// `deployments.apps default/web`, for messages to operators.
+/// Formats the key for operators, such as `deployments.apps default/web`.
 impl fmt::Display for ObjectKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.namespace.is_empty() {
@@ -212,7 +215,7 @@ impl fmt::Display for ObjectKey {
 pub struct Uid(pub Arc<str>);
 
 impl Uid {
-    /// The text of the uid.
+    /// Returns the UID as a string slice.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -230,20 +233,20 @@ impl fmt::Display for Uid {
     }
 }
 
-/// The store's counter: one a changing transaction, the same on all members. `resourceVersion` is
-/// its decimal form.
+/// The store's revision counter. It increases by one per modifying transaction and is the same on
+/// all members. `resourceVersion` is its decimal form.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub struct Revision(pub u64);
 
 impl Revision {
-    /// Reads a `resourceVersion`; `None` when it is not a decimal number.
+    /// Parses a `resourceVersion`. Returns `None` if it is not a decimal number.
     pub fn parse(resource_version: &str) -> Option<Self> {
         resource_version.parse().ok().map(Self)
     }
 
-    /// Appends its decimal form.
+    /// Appends the revision to `out` in decimal.
     pub fn write(self, out: &mut Vec<u8>) {
         write!(out, "{self}").expect("a number is written to memory");
     }

@@ -1,9 +1,9 @@
 //! The Kubernetes vocabulary: keys, metadata, the kind registry, the schema table, selectors,
 //! quantities, patches, codecs, and requests, responses and `Status` as plain values.
 //!
-//! This crate does no IO and knows no store, no controller and no transport. The accessors in
-//! [`typed`] only read, because a typed round trip would drop fields. Stored objects come from JSON
-//! values through the schema table.
+//! This crate does no IO and does not depend on the store, controllers or transport. The accessors
+//! in [`typed`] are read-only, because a round trip through typed structs would drop fields. Stored
+//! objects are built from JSON values using the schema table.
 
 pub mod annotations;
 pub mod apply;

@@ -1,23 +1,22 @@
-//! The additions to Kubernetes' API for the requests that apply a whole manifest. A request without
-//! these parameters sees none of them.
+//! Query parameters that extend Kubernetes' API for requests that apply a whole manifest. Requests
+//! without these parameters are unaffected.
 
 use crate::{Cause, Request, Status};
 
-/// With `true`, a dry run creates an object although its namespace does not exist yet.
+/// If `true`, a dry run can create an object whose namespace does not exist yet.
 pub const ASSUME_NAMESPACE: &str = "assumeNamespace";
-/// With `true`, a server-side apply has
+/// If `true`, a server-side apply sets
 /// [`ApplyOptions::replaces_kubectl`](crate::apply::ApplyOptions::replaces_kubectl).
 pub const REPLACE_KUBECTL: &str = "replaceKubectl";
-/// With `true`, a refusal names its [`Stage`] in a cause.
+/// If `true`, a rejection reports its [`Stage`] in a cause.
 pub const REPORT_STAGE: &str = "reportStage";
 
-/// The step of a request that refused it, where Kubernetes' code and reason do not tell.
+/// The stage that rejected a request, for cases where Kubernetes' code and reason are ambiguous.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stage {
-    /// The authorizer. Its 403 looks like that of admission.
+    /// The authorizer, whose 403 looks the same as one from admission.
     Authorization,
-    /// The check of an applied configuration against the schema. Its 500 looks like a failure of
-    /// the server.
+    /// The schema check of an applied configuration, whose 500 looks like a server failure.
     Schema,
     /// An admission webhook or policy, which chooses its own code and reason.
     Admission,
@@ -32,8 +31,8 @@ impl Stage {
         }
     }
 
-    /// Adds this stage to a refusal if the request has [`REPORT_STAGE`]. `field` is the path of the
-    /// refused field, or empty.
+    /// Adds this stage to a rejection if the request sets [`REPORT_STAGE`]. `field` is the path of
+    /// the rejected field, or empty.
     pub fn mark(self, request: &Request, mut status: Status, field: &str) -> Status {
         if request.param(REPORT_STAGE) == Some("true") {
             let cause = Cause {
@@ -46,8 +45,8 @@ impl Stage {
         status
     }
 
-    /// The stage of a marked refusal. Only the last cause counts, because a webhook may write the
-    /// others.
+    /// Returns the stage of a marked rejection. Only the last cause counts, because a webhook may
+    /// have written the others.
     pub fn of(status: &Status) -> Option<Self> {
         let cause = status.details.as_ref()?.causes.last()?;
         [Self::Authorization, Self::Schema, Self::Admission]

@@ -1,5 +1,5 @@
-//! The part of `ObjectMeta` that the store, the garbage collector and every list need, read once
-//! when an object is written.
+//! The `ObjectMeta` fields that the store, the garbage collector and every list need. They are
+//! parsed once, when an object is written.
 
 use std::collections::BTreeMap;
 
@@ -11,9 +11,9 @@ use crate::codec::fields::parse;
 use crate::json::{items, strings};
 use crate::{ObjectKey, Uid};
 
-/// An object with this finalizer goes after its dependents.
+/// An object with this finalizer is deleted after its dependents.
 pub const FOREGROUND: &str = "foregroundDeletion";
-/// An object with this finalizer leaves its dependents behind.
+/// An object with this finalizer orphans its dependents when it is deleted.
 pub const ORPHAN: &str = "orphan";
 
 /// `metav1.OwnerReference`.
@@ -26,7 +26,7 @@ pub struct OwnerReference {
     pub kind: String,
     /// The owner's name, in the dependent's namespace or cluster-scoped.
     pub name: String,
-    /// The owner's uid.
+    /// The owner's UID.
     pub uid: Uid,
     /// Whether the owner is the managing controller.
     #[serde(default)]
@@ -39,7 +39,7 @@ pub struct OwnerReference {
 /// The parsed fields of an object's `metadata`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Metadata {
-    /// `metadata.uid`, empty when there is none.
+    /// `metadata.uid`, if it is set.
     pub uid: Option<Uid>,
     /// `metadata.generation`, zero where the kind has none.
     pub generation: i64,
@@ -63,7 +63,7 @@ impl Metadata {
         self.finalizers.iter().any(|own| own == name)
     }
 
-    /// Reads the metadata of an object; a field of the wrong type counts as absent.
+    /// Reads the metadata of an object. A field of the wrong type counts as absent.
     pub fn of(object: &Value) -> Self {
         let meta = &object["metadata"];
         let time = |name: &str| {
@@ -87,34 +87,34 @@ impl Metadata {
         }
     }
 
-    /// Reads the metadata out of an object's JSON without building the rest of it; the rest is only
-    /// checked to be JSON.
+    /// Reads the metadata from an object's JSON. The rest of the object is only checked for syntax.
     pub(crate) fn of_json(object: &str) -> Result<Self, serde_json::Error> {
         match serde_json::from_str::<Regular>(object) {
             Ok(Regular { metadata }) => Ok(metadata.into()),
-            // A field has the wrong type, or the text is not JSON. The tolerant parser finds out
-            // which.
+            // Either a field has the wrong type or the input is not JSON. The tolerant parser tells
+            // the two apart.
             Err(_) => Ok(Self::of(&serde_json::from_str(object)?)),
         }
     }
 
-    /// Reads the metadata's text before and behind its managed fields; `None` when a field has the
-    /// wrong type.
+    /// Parses the raw metadata before and after its managed fields. Returns `None` if a field has
+    /// the wrong type.
     pub(crate) fn around_managed([before, behind]: [&[u8]; 2]) -> Option<Self> {
+        // An empty list stands in for the managed fields, which saves parsing them.
         let gap: &[u8] = if behind.is_empty() { b"" } else { b"[]" };
         parse::<RegularMetadata>(&[before, gap, behind].concat())
             .ok()
             .map(Self::from)
     }
 
-    /// An object of this key that has nothing but this metadata.
+    /// Builds an object that contains only this metadata and the name and namespace from `key`.
     pub(crate) fn value(&self, key: &ObjectKey) -> Value {
         let mut metadata = json!({"name": &*key.name, "namespace": &*key.namespace, "uid": &self.uid, "generation": self.generation,
             "labels": &self.labels, "ownerReferences": &self.owner_references, "finalizers": &self.finalizers,
             "creationTimestamp": self.creation_timestamp.map(Timestamp::rfc3339),
             "deletionTimestamp": self.deletion_timestamp.map(Timestamp::rfc3339),
             "deletionGracePeriodSeconds": self.deletion_grace_period_seconds});
-        // As `omitempty` does.
+        // Drop empty values as `omitempty` does. A grace period of zero is meaningful, so it stays.
         let is_empty = |value: &Value| match value {
             Value::Null => true,
             Value::String(text) => text.is_empty(),
@@ -131,7 +131,7 @@ impl Metadata {
         json!({ "metadata": metadata })
     }
 
-    /// The reference of the managing controller, where there is one.
+    /// Returns the reference to the managing controller, if there is one.
     pub fn controller(&self) -> Option<&OwnerReference> {
         self.owner_references
             .iter()
@@ -139,7 +139,8 @@ impl Metadata {
     }
 }
 
-/// An object all of whose metadata has the right types: read in one pass, its other fields skipped.
+/// An object whose metadata has the expected types. It is read in one pass that skips all other
+/// fields.
 #[derive(Deserialize)]
 struct Regular {
     metadata: RegularMetadata,

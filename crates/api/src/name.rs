@@ -1,7 +1,7 @@
-//! The rules that names of objects, ports, keys and variables follow, each giving its error
-//! messages.
+//! Validation of the names of objects, ports, keys and variables. Each function returns a list of
+//! error messages, which is empty for a valid name.
 //!
-//! Source of rules and texts: `k8s.io/apimachinery/pkg/util/validation`.
+//! The rules and messages come from `k8s.io/apimachinery/pkg/util/validation`.
 
 use crate::selector::is_dns_label as is_label;
 
@@ -9,25 +9,25 @@ use crate::selector::is_dns_label as is_label;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum NameRule {
-    /// A lower-case RFC 1123 subdomain of at most 253 bytes: most kinds.
+    /// A lowercase RFC 1123 subdomain of at most 253 bytes, used by most kinds.
     Subdomain,
-    /// A lower-case RFC 1123 label of at most 63 bytes: namespaces, services.
+    /// A lowercase RFC 1123 label of at most 63 bytes, used by namespaces and services.
     Label,
     /// An RFC 1035 label of at most 63 bytes.
     Dns1035Label,
-    /// Anything that can stand between two slashes of a path: RBAC.
+    /// Any valid URL path segment, used by RBAC objects.
     PathSegment,
 }
 
 impl NameRule {
-    /// The defects of a name; with `prefix` it is the start of a generated one, which may end in a
-    /// dash.
+    /// Returns the error messages for a name. With [`Prefix::Yes`], the name is the start of a
+    /// generated one and may end in a dash.
     pub fn check(self, name: &str, prefix: Prefix) -> Vec<String> {
         let masked;
         let name = match prefix {
             Prefix::Yes if name.len() > 1 && name.ends_with('-') && self != Self::PathSegment => {
-                // The random end makes a legal name of it: a letter in place of the dash stands for
-                // that.
+                // The random suffix will make the trailing dash legal, so validate with a letter in
+                // its place.
                 masked = format!("{}a", &name[..name.len() - 1]);
                 &masked
             }
@@ -42,12 +42,12 @@ impl NameRule {
     }
 }
 
-/// Whether a text is a whole name or the start of a generated one.
+/// Whether a string is a complete name or the prefix of a generated one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Prefix {
-    /// It is `metadata.generateName`.
+    /// The string is a `metadata.generateName`.
     Yes,
-    /// It is a whole name.
+    /// The string is a complete name.
     No,
 }
 
@@ -56,7 +56,7 @@ const QUALIFIED: &str = "must consist of alphanumeric characters, '-', '_' or '.
     and must start and end with an alphanumeric character";
 const QUALIFIED_PATTERN: &str = "([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9]";
 
-/// A subdomain, a slash and a path: the name of a controller.
+/// Validates a subdomain followed by a slash and a path, as used for controller names.
 pub fn domain_prefixed_path(value: &str) -> Vec<String> {
     match value.split_once('/') {
         Some((domain, path)) if dns_subdomain(domain).is_empty() && !path.is_empty() => Vec::new(),
@@ -64,12 +64,12 @@ pub fn domain_prefixed_path(value: &str) -> Vec<String> {
     }
 }
 
-/// The name of a storage or device driver: a subdomain in any case.
+/// Validates the name of a storage or device driver, which is a case-insensitive subdomain.
 pub fn driver_name(value: &str) -> Vec<String> {
     dns_subdomain(&value.to_lowercase())
 }
 
-/// A lower-case RFC 1123 subdomain.
+/// Validates a lowercase RFC 1123 subdomain.
 pub fn dns_subdomain(value: &str) -> Vec<String> {
     let mut wrong = too_long(value, 253, "characters");
     if !value.split('.').all(is_label) {
@@ -78,7 +78,8 @@ pub fn dns_subdomain(value: &str) -> Vec<String> {
     wrong
 }
 
-/// A lower-case RFC 1123 subdomain whose labels may hold underscores, and begin with one.
+/// Validates a lowercase RFC 1123 subdomain whose labels may contain underscores and start with
+/// one.
 pub fn dns_subdomain_with_underscores(value: &str) -> Vec<String> {
     let is_label = |label: &str| {
         let rest = label.strip_prefix('_').unwrap_or(label);
@@ -103,7 +104,7 @@ pub fn dns_subdomain_with_underscores(value: &str) -> Vec<String> {
     wrong
 }
 
-/// `*.` and a lower-case RFC 1123 subdomain.
+/// Validates `*.` followed by a lowercase RFC 1123 subdomain.
 pub fn wildcard_subdomain(value: &str) -> Vec<String> {
     let mut wrong = too_long(value, 253, "characters");
     if !value
@@ -120,12 +121,12 @@ pub fn wildcard_subdomain(value: &str) -> Vec<String> {
     wrong
 }
 
-/// A name that stands between two slashes of a path.
+/// Validates a name that must be usable as a URL path segment.
 pub fn path_segment_name(value: &str) -> Vec<String> {
     path_segment(value, Prefix::No)
 }
 
-/// A lower-case RFC 1123 label.
+/// Validates a lowercase RFC 1123 label.
 pub fn dns_label(value: &str) -> Vec<String> {
     let mut wrong = too_long(value, 63, "characters");
     if !is_label(value) {
@@ -143,7 +144,7 @@ pub fn dns_label(value: &str) -> Vec<String> {
     wrong
 }
 
-/// An RFC 1035 label: it starts with a letter.
+/// Validates an RFC 1035 label, which must start with a letter.
 pub fn dns_1035_label(value: &str) -> Vec<String> {
     let mut wrong = too_long(value, 63, "characters");
     if !is_label(value) || !value.starts_with(|c: char| c.is_ascii_lowercase()) {
@@ -168,7 +169,7 @@ fn path_segment(value: &str, prefix: Prefix) -> Vec<String> {
         .collect()
 }
 
-/// `[prefix/]name`: keys of labels, finalizers, names of resources.
+/// Validates a `[prefix/]name`, as used for label keys, finalizers and resource names.
 pub fn qualified_name(value: &str) -> Vec<String> {
     let parts: Vec<&str> = value.split('/').collect();
     let mut wrong = Vec::new();
@@ -208,7 +209,7 @@ pub fn qualified_name(value: &str) -> Vec<String> {
     wrong
 }
 
-/// The value of a label.
+/// Validates a label value.
 pub fn label_value(value: &str) -> Vec<String> {
     let mut wrong = too_long(value, 63, "bytes");
     if !value.is_empty() && !crate::selector::is_label_text(value) {
@@ -224,7 +225,7 @@ pub fn label_value(value: &str) -> Vec<String> {
     wrong
 }
 
-/// A key of a ConfigMap or a Secret.
+/// Validates a key of a ConfigMap or a Secret.
 pub fn config_key(value: &str) -> Vec<String> {
     let mut wrong = too_long(value, 253, "characters");
     let legal = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.');
@@ -244,7 +245,7 @@ pub fn config_key(value: &str) -> Vec<String> {
     wrong
 }
 
-/// The name of an environment variable: any printable ASCII but `=`.
+/// Validates the name of an environment variable, which may contain any printable ASCII except `=`.
 pub fn env_name(value: &str) -> Vec<String> {
     let mut wrong = Vec::new();
     if value.is_empty() {
@@ -261,7 +262,7 @@ pub fn env_name(value: &str) -> Vec<String> {
     wrong
 }
 
-/// The name of a container's port (an IANA service name).
+/// Validates the name of a container port, which must be an IANA service name.
 pub fn port_name(value: &str) -> Vec<String> {
     let mut wrong = too_long(value, 15, "characters");
     let letter = |b: u8| b.is_ascii_lowercase();
@@ -284,7 +285,7 @@ pub fn port_name(value: &str) -> Vec<String> {
     wrong
 }
 
-/// The number of a port.
+/// Validates a port number.
 pub fn port_number(value: i64) -> Vec<String> {
     if (1..=65_535).contains(&value) {
         Vec::new()
@@ -307,7 +308,8 @@ pub(crate) fn qualified_rule() -> String {
     )
 }
 
-/// DNS names, config keys and port names count "characters", labels "bytes"; both count bytes.
+/// Checks the length in bytes. `unit` only affects the message: Kubernetes says "characters" for
+/// DNS names, config keys and port names, and "bytes" for labels.
 fn too_long(value: &str, limit: usize, unit: &str) -> Vec<String> {
     if value.len() > limit {
         vec![format!("must be no more than {limit} {unit}")]
@@ -317,6 +319,7 @@ fn too_long(value: &str, limit: usize, unit: &str) -> Vec<String> {
 }
 
 fn pattern(text: &str, pattern: &str, examples: &[&str]) -> String {
+    // The odd spacing, with a comma and two spaces before "or", matches Kubernetes' message.
     let examples: Vec<String> = examples
         .iter()
         .map(|example| format!("'{example}', "))

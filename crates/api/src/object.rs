@@ -1,5 +1,4 @@
-//! An object as it is stored and passed around: canonical bytes, their parsed metadata, and a
-//! revision.
+//! The stored form of an object: its canonical bytes, its parsed metadata and a revision.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,19 +10,20 @@ use serde_json::{Map, Value};
 use crate::codec::fields::{Layout, Parts, depth, first_value, parse};
 use crate::{Fields, Gvk, Metadata, ObjectKey, Outline, Revision, write_canonical_json};
 
-/// The values of an object's selectable fields beyond name and namespace (`spec.nodeName`,
-/// `status.phase`, ...). The API server computes them, so that the store needs no schema.
+/// The values of an object's selectable fields other than name and namespace, such as
+/// `spec.nodeName` and `status.phase`. The API server computes them so that the store needs no
+/// schema.
 pub type Attributes = BTreeMap<String, String>;
 
-/// How many levels a stored value may nest, its own braces being the first. JSON parsers have a
-/// depth limit: 127 for `serde_json`, which most Rust clients use. A list or an event around the
-/// object adds more levels.
+/// The maximum nesting depth of a stored value, counting its own braces as the first level. JSON
+/// parsers have a depth limit, which is 127 for `serde_json`, the parser of most Rust clients. A
+/// list or watch event around the object adds more levels.
 pub const DEPTH_MAX: usize = 96;
-/// How many levels the parser reads that stored bodies are read with.
+/// The depth limit of the parser that reads stored bodies.
 const READ_DEPTH_MAX: usize = 127;
 
-/// Whether a value nests more than `levels` deep: a scalar has none, `{}` one. It looks no deeper
-/// than that.
+/// Whether a value is nested more than `levels` deep. A scalar has depth 0, and `{}` has depth 1.
+/// The check itself never recurses deeper than `levels`.
 pub fn is_deeper_than(value: &Value, levels: usize) -> bool {
     match value {
         Value::Array(items) => {
@@ -36,14 +36,14 @@ pub fn is_deeper_than(value: &Value, levels: usize) -> bool {
     }
 }
 
-/// How every stored body starts: readers splice `resourceVersion` in behind it.
+/// The start of every stored body. Readers splice `resourceVersion` in after it.
 const BODY_START: &[u8] = br#"{"metadata":{"#;
-/// Where its metadata starts.
+/// The offset of the metadata object in a stored body.
 const METADATA_START: usize = br#"{"metadata":"#.len();
-/// The approximate most bytes that readers splice in.
+/// An estimate of the maximum number of bytes that readers splice in.
 const SPLICED_BYTES: usize = 128;
 
-/// The bytes of an object do not match its kind.
+/// An error for an object whose bytes do not match its kind.
 #[derive(Debug, thiserror::Error)]
 #[error("{key} does not decode")]
 pub struct DecodeError {
@@ -67,11 +67,10 @@ pub struct Object {
 }
 
 impl Object {
-    /// An object from its value; `kind`, `apiVersion` and `metadata.resourceVersion` in it are
-    /// dropped.
+    /// Creates an object from a JSON value, dropping `kind`, `apiVersion` and
+    /// `metadata.resourceVersion`.
     ///
-    /// The value must have a `metadata` object with at least a name: the API server has checked
-    /// that.
+    /// The value must have a `metadata` object with at least a name, which the API server checks.
     pub fn new(
         key: ObjectKey,
         revision: Revision,
@@ -91,18 +90,19 @@ impl Object {
         }
     }
 
-    /// The [`Self::body`] of a value, which loses the fields that [`Self::new`] drops.
+    /// Serializes a value as a [`Self::body`], first removing from it the fields that [`Self::new`]
+    /// drops.
     pub fn body_of(value: &mut Value) -> Bytes {
         strip(value);
         let mut text = Vec::with_capacity(4096);
         write_canonical_json(value, &mut text);
         assert!(text.starts_with(BODY_START), "the object has no metadata");
-        // A body lives long, so it gets no spare capacity.
+        // Bodies are long-lived, so copy to a buffer without spare capacity.
         Bytes::copy_from_slice(&text)
     }
 
-    /// An object from canonical bytes that [`Self::body`] gave out, as a log or a snapshot carries
-    /// them.
+    /// Creates an object from the canonical bytes of [`Self::body`], as found in a log or a
+    /// snapshot.
     pub fn from_body(
         key: ObjectKey,
         revision: Revision,
@@ -112,8 +112,8 @@ impl Object {
         Self::read(key, revision, body, attributes, None)
     }
 
-    /// The result of [`Self::from_body`] for the next state of this object. Both states share the
-    /// key and unchanged metadata.
+    /// Like [`Self::from_body`], for the next state of this object. Both states share the key, and
+    /// the metadata if it is unchanged.
     pub fn updated(
         &self,
         revision: Revision,
@@ -150,12 +150,12 @@ impl Object {
         self
     }
 
-    /// The key.
+    /// The key that identifies the object in the store.
     pub fn key(&self) -> &ObjectKey {
         &self.key
     }
 
-    /// The revision that wrote it.
+    /// The revision at which the object was last written.
     pub fn revision(&self) -> Revision {
         self.revision
     }
@@ -170,12 +170,12 @@ impl Object {
         self.metadata.deletion_timestamp.is_some()
     }
 
-    /// Its selectable fields.
+    /// The values of the object's selectable fields.
     pub fn attributes(&self) -> &Attributes {
         &self.attributes
     }
 
-    /// One selectable field, empty when it is absent.
+    /// Returns one selectable field, or an empty string if it is absent.
     pub fn attribute(&self, name: &str) -> &str {
         self.attributes.get(name).map_or("", String::as_str)
     }
@@ -185,13 +185,13 @@ impl Object {
         &self.body
     }
 
-    /// The canonical bytes of its metadata, without `resourceVersion`.
+    /// The canonical bytes of the object's metadata, without `resourceVersion`.
     pub fn metadata_json(&self) -> &[u8] {
         first_value(&self.body[METADATA_START..]).expect("a stored body is JSON")
     }
 
-    /// Appends the object as a client sees it, with `kind` and `apiVersion` where `gvk` is given
-    /// (lists leave them out).
+    /// Appends the object's JSON as a client sees it. `kind` and `apiVersion` are included only if
+    /// `gvk` is given, because lists omit them.
     pub fn write_json(&self, gvk: Option<&Gvk>, out: &mut Vec<u8>) {
         out.reserve(self.body.len() + SPLICED_BYTES);
         out.push(b'{');
@@ -204,12 +204,13 @@ impl Object {
         }
         out.extend_from_slice(br#""metadata":{"resourceVersion":""#);
         self.revision.write(out);
+        // The comma is always valid, because stored metadata has at least one field.
         out.extend_from_slice(br#"","#);
         out.extend_from_slice(&self.body[BODY_START.len()..]);
     }
 
-    /// The object as a value, with `metadata.resourceVersion`, and with `kind` and `apiVersion`
-    /// where `gvk` is given.
+    /// Parses the object into a value with `metadata.resourceVersion`. It also has `kind` and
+    /// `apiVersion` if `gvk` is given.
     pub fn value(&self, gvk: Option<&Gvk>) -> Value {
         let mut value: Value = parse(&self.body).unwrap_or_else(|_| self.stand_in());
         value["metadata"]["resourceVersion"] = Value::String(self.revision.to_string());
@@ -220,7 +221,7 @@ impl Object {
         value
     }
 
-    /// Some fields of the object as it is stored: without `kind`, `apiVersion` and
+    /// Reads selected fields of the stored body, which has no `kind`, `apiVersion` or
     /// `resourceVersion`.
     pub fn fields(&self, fields: Fields) -> Value {
         fields
@@ -237,13 +238,13 @@ impl Object {
         self.layout.parts(&self.body)
     }
 
-    /// The metadata alone, for a body that the parser refuses. A client can still delete the
-    /// object.
+    /// Returns only the metadata, as a fallback for a body that the parser rejects. This lets a
+    /// client still delete the object.
     fn stand_in(&self) -> Value {
         self.metadata.value(&self.key)
     }
 
-    /// The object as a typed, read-only view, with its `resourceVersion`.
+    /// Decodes the object, including its `resourceVersion`, into a typed read-only view.
     pub fn decode<T: DeserializeOwned>(&self) -> Result<T, DecodeError> {
         let mut bytes = Vec::new();
         self.write_json(None, &mut bytes);
@@ -254,10 +255,11 @@ impl Object {
     }
 }
 
-/// An upper bound of the depth of a text that is not empty: each opening bracket counts, and all
-/// `{}` together count once.
+/// Returns an upper bound on the depth of a nonempty body. Every opening bracket counts, except
+/// that all `{}` together count once.
 fn depth_bound(body: &[u8]) -> usize {
-    // The count keeps no state between bytes, so that the compiler vectorizes it.
+    // The count keeps no state between bytes so that the compiler can vectorize it. Chunks of 128
+    // bytes keep each partial sum within a `u8`.
     let opens = |(&byte, &next): (&u8, &u8)| {
         u8::from(byte == b'[') | (u8::from(byte == b'{') & u8::from(next != b'}'))
     };
@@ -278,6 +280,7 @@ fn read_body(
             "the body does not start with metadata",
         ));
     }
+    // The cheap estimate settles most bodies, so the exact scan is rarely needed.
     if depth_bound(body) > READ_DEPTH_MAX && depth(body) > READ_DEPTH_MAX {
         return Err(serde_json::Error::custom(format!(
             "the body nests more than {READ_DEPTH_MAX} levels"
@@ -289,8 +292,8 @@ fn read_body(
     }
 }
 
-/// Reads a canonical body whose metadata has the right types. Only such a body gets a layout, so
-/// `old` never changes the result.
+/// Reads a canonical body whose metadata has the expected types. Only such a body gets a layout, so
+/// `old` saves work but never changes the result.
 fn read_regular(body: &[u8], old: Option<&Object>) -> Option<(Arc<Metadata>, Layout)> {
     let layout = Layout::of(body, &old.map(Object::parts).unwrap_or_default())?;
     let around = layout.around_managed(body);
@@ -323,8 +326,8 @@ pub enum WatchEvent {
     Added(Arc<Object>),
     /// The object changed.
     Modified(Arc<Object>),
-    /// The object is gone, or no longer matches; this is its last state, at the revision that took
-    /// it away.
+    /// The object was deleted or no longer matches. This is its last state, at the revision that
+    /// removed it.
     Deleted(Arc<Object>),
     /// The watch has sent every change up to this revision.
     Bookmark(Revision),
@@ -414,8 +417,8 @@ mod tests {
         }
     }
 
-    /// A ConfigMap as a log may hold it, with something at each of two places that nests as deeply
-    /// as asked.
+    /// Decodes a ConfigMap as a log may hold it, with managed fields and data nested to the given
+    /// depths.
     fn stored(managed: usize, data: usize) -> Result<Object, DecodeError> {
         let nested =
             |levels: usize| format!("{}1{}", r#"{"f:x":"#.repeat(levels), "}".repeat(levels));

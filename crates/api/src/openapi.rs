@@ -1,9 +1,9 @@
-//! The OpenAPI v3 documents, one a group version, made out of the registry and the schema table.
+//! Generates one OpenAPI v3 document per group version from the registry and the schema table.
 //!
-//! kubectl reads them before `apply`, `create`, `replace`, `diff` and for `explain`. It looks for
-//! the PATCH operation of a kind and its `fieldValidation` parameter, and for the keys by which
-//! lists merge. Making a document takes milliseconds and its bytes never change for a registry, so
-//! the server caches them.
+//! kubectl reads these documents for `apply`, `create`, `replace`, `diff` and `explain`. It looks
+//! for a kind's PATCH operation and its `fieldValidation` parameter, and for the merge keys of
+//! lists. Generating a document takes milliseconds and the result never changes for a given
+//! registry, so the server caches it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,11 +24,10 @@ pub mod v2;
 pub use self::custom::describes_custom;
 pub use self::descriptions::DescriptionTable;
 
-/// Where descriptions come from: of a type (by its full name), or of one of its fields (by its JSON
-/// name).
+/// Looks up the description of a type by its full name, or of one of its fields by its JSON name.
 pub type Descriptions<'a> = &'a dyn Fn(&str, Option<&str>) -> Option<String>;
 
-/// The path of a group version's document below `/openapi/v3/`: `api/v1`, `apis/apps/v1`.
+/// The path of a group version's document below `/openapi/v3/`, such as `api/v1` or `apis/apps/v1`.
 pub fn document_path(group_version: &GroupVersion) -> String {
     let GroupVersion { group, version } = group_version;
     if group.is_empty() {
@@ -38,8 +37,8 @@ pub fn document_path(group_version: &GroupVersion) -> String {
     }
 }
 
-/// The document of a group version, as JSON. `server_version` is the server's own
-/// (`v1.36.1+coracle.1`).
+/// Generates the JSON document for a group version. `server_version` is a string such as
+/// `v1.36.1+coracle.1`.
 pub fn document(
     registry: &Registry,
     group_version: &GroupVersion,
@@ -70,14 +69,14 @@ pub fn document(
     serde_json::to_vec(&document).expect("a JSON value is written to memory")
 }
 
-/// The hash of a document, which its address in the index carries and its `ETag` is: SHA-512 in
-/// capital hexadecimal digits.
+/// Returns a document's SHA-512 hash in uppercase hexadecimal. It serves as the `ETag` and is part
+/// of the document's URL in the index.
 pub fn hash(document: &[u8]) -> String {
     format!("{:X}", Sha512::digest(document))
 }
 
-/// The body of `/openapi/v3`: the address of every document, from its path (see [`document_path`])
-/// and hash.
+/// Generates the body of `/openapi/v3`, which lists the URL of every document. `hashes` maps each
+/// [`document_path`] to its hash.
 pub fn index(hashes: &BTreeMap<String, String>) -> Vec<u8> {
     let paths: Map<String, Value> = hashes
         .iter()
@@ -91,7 +90,7 @@ pub fn index(hashes: &BTreeMap<String, String>) -> Vec<u8> {
     serde_json::to_vec(&json!({ "paths": paths })).expect("a JSON value is written to memory")
 }
 
-/// The types that the paths of a document name, and those of them that are kinds.
+/// The types that a document's paths refer to, and the kinds of those that have one.
 #[derive(Debug, Default)]
 struct Kinds {
     named: BTreeSet<TypeId>,
@@ -99,7 +98,7 @@ struct Kinds {
 }
 
 impl Kinds {
-    /// Remembers that a type is named; it is a kind where `[group, version, kind]` is given.
+    /// Records a referenced type, and its `[group, version, kind]` if it is a kind.
     fn add(&mut self, id: TypeId, kind: Option<[String; 3]>) {
         self.named.insert(id);
         if let Some(kind) = kind {

@@ -1,8 +1,8 @@
 //! The patches a client may send: JSON patch, merge patch and strategic merge patch, as pure
 //! functions on JSON values.
 //!
-//! Nothing here defaults, validates or stores. A patched value may hold fields that no schema
-//! knows: decoding it is the caller's. Server-side apply is not a patch in this sense; it lives in
+//! This module does not set defaults, validate or store objects. A patched value may contain
+//! unknown fields, so the caller must decode it. Server-side apply is implemented separately, in
 //! [`crate::apply`].
 
 mod go_print;
@@ -20,7 +20,7 @@ pub use strategic::strategic_merge;
 
 use crate::{Reason, Status, StatusDetails};
 
-/// Why a patch was refused; the texts are Kubernetes' own.
+/// The reason why a patch was rejected. The messages match those of Kubernetes.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum PatchError {
@@ -29,13 +29,13 @@ pub enum PatchError {
         "the lists are too long for a strategic merge patch: send a merge patch or the whole object"
     )]
     TooMuchWork,
-    /// 400: the body is not JSON, or not of the form that its content type asks for.
+    /// 400: the body is not JSON, or does not have the form that its content type requires.
     #[error("error decoding patch: {reason}")]
     Malformed {
         /// The description of the defect.
         reason: String,
     },
-    /// 413: a JSON patch of too many operations.
+    /// 413: a JSON patch has too many operations.
     #[error(
         "Request entity too large: The allowed maximum operations in a JSON patch is {OPERATIONS_MAX}, got {operations}"
     )]
@@ -43,11 +43,10 @@ pub enum PatchError {
         /// The number of operations in the patch.
         operations: usize,
     },
-    /// 422: an operation of a JSON patch fails, or makes more than a patch may; the client is not
-    /// told which.
+    /// 422: a JSON patch operation failed or exceeded a limit. The client is not told which.
     #[error("the server rejected our request due to an error in our request")]
     Rejected,
-    /// 400: a strategic merge patch whose `$deleteFromPrimitiveList/<field>` is no list of scalars.
+    /// 400: a `$deleteFromPrimitiveList/<field>` directive is not a list of scalars.
     #[error("invalid patch format of primitive list")]
     PrimitiveList,
     /// 400: a strategic merge patch that sets a key which its `$retainKeys` does not name.
@@ -64,21 +63,21 @@ pub enum PatchError {
     NoMergeKey {
         /// The item as Go prints it.
         item: String,
-        /// The key.
+        /// The name of the merge key.
         key: String,
     },
-    /// 500 without a reason: a `$patch` directive that is unknown.
+    /// 500 without a reason: a `$patch` directive is unknown.
     #[error("unknown patch type: {directive} in map: {item}")]
     UnknownDirective {
         /// The directive.
         directive: String,
-        /// The map it stands in, as Go prints it.
+        /// The map that contains the directive, as Go prints it.
         item: String,
     },
     /// 500 without a reason: `$patch: merge` on an item of a list.
     #[error("merging lists cannot yet be specified in the patch")]
     MergeDirective,
-    /// 500 without a reason: a value of another type than the directive beside it needs.
+    /// 500 without a reason: a value does not have the type that its directive requires.
     #[error("expected a {expected}, but received a {actual}")]
     WrongType {
         /// The Go type wanted.
@@ -92,14 +91,14 @@ pub enum PatchError {
         /// Both lists as Go prints them.
         lists: String,
     },
-    /// 500 without a reason: a list of objects that merges, but for which no merge key is declared.
+    /// 500 without a reason: a list of objects has the merge strategy but no declared merge key.
     #[error("cannot merge lists without merge key for {field}")]
     NoKeyDeclared {
-        /// The field.
+        /// The name of the list field.
         field: String,
     },
-    /// 500 without a reason: the items of a list are not in the order that `$setElementOrder`
-    /// gives, or not named by it.
+    /// 500 without a reason: a list's items are missing from `$setElementOrder` or are in a
+    /// different order.
     #[error("The order in patch list:\n{list}\n doesn't match $setElementOrder list:\n{order}\n")]
     Order {
         /// The list as Go prints it.
@@ -129,7 +128,7 @@ impl From<PatchError> for Status {
             PatchError::TooManyOperations { .. } | PatchError::TooMuchWork => {
                 Self::failure(413, Some(Reason::RequestEntityTooLarge), message)
             }
-            // Kubernetes answers both with its generic text and keeps the cause to itself.
+            // Kubernetes responds to both with a generic message and does not reveal the cause.
             PatchError::Rejected | PatchError::ListOfLists => {
                 Self::failure(422, Some(Reason::Invalid), PatchError::Rejected.to_string())
                     .with_details(StatusDetails::default())

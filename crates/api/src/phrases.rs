@@ -1,10 +1,10 @@
 //! The phrases by which `coracle why` recognizes a cause in a status message or an Event.
 //!
-//! Kubernetes gives such a message only a coarse reason, such as `ErrImagePull`, so the text has to
-//! carry the rest. The component that writes a message and `why` take the phrase from here. Nodes
-//! of older versions write these phrases too, so they must not be reworded.
+//! Kubernetes gives such a message only a coarse reason, such as `ErrImagePull`, so the wording has
+//! to convey the details. Both `why` and the component that writes the message take the phrase from
+//! here. Nodes running older versions also write these phrases, so they must not be reworded.
 //!
-//! Phrases that Kubernetes, Docker or a registry define are not ours to change, and `why` lists
+//! Phrases defined by Kubernetes, Docker or a registry are outside our control, and `why` lists
 //! them itself.
 
 /// The node's only copy of an imported image is damaged.
@@ -17,5 +17,5 @@ pub const OTHER_ARCHITECTURE: &str = "another architecture";
 pub const NOT_WEBASSEMBLY: &str = "not WebAssembly";
 /// Begins the message of a container that exceeded its node's memory rather than its own limit.
 pub const NODE_MEMORY: &str = "the node's";
-/// Follows `Pod NAME` when a StatefulSet cannot create that pod until another object is gone.
+/// Follows `Pod NAME` when a StatefulSet cannot create that pod until another object is deleted.
 pub const POD_WAITS: &str = "waits:";

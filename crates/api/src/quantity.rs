@@ -8,13 +8,13 @@ use std::str::FromStr;
 
 use serde_json::Value;
 
-/// An amount, exact to a billionth, in -2^63..2^63 whole units.
+/// An amount between -2^63 and 2^63 whole units, with a precision of one billionth.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Quantity {
     nanos: i128,
 }
 
-/// A text that is no quantity. Its message is the one that Kubernetes gives.
+/// An error for a string that is not a valid quantity. The message matches that of Kubernetes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "quantities must match the regular expression '^([+-]?[0-9.]+)([eEinumkKMGTP]*[-+]?[0-9]*)$'"
@@ -27,46 +27,46 @@ impl Quantity {
     /// The quantity 0.
     pub const ZERO: Self = Self { nanos: 0 };
 
-    /// A number of whole units: bytes, cores, pods.
+    /// Creates a quantity from whole units, such as bytes, cores or pods.
     pub const fn from_units(units: i64) -> Self {
         Self {
             nanos: units as i128 * NANO,
         }
     }
 
-    /// A number of thousandths: millicores.
+    /// Creates a quantity from thousandths of a unit, such as millicores.
     pub const fn from_millis(millis: i64) -> Self {
         Self {
             nanos: millis as i128 * (NANO / 1000),
         }
     }
 
-    /// Whole units, rounded up.
+    /// Returns the amount in whole units, rounded up.
     pub fn units(self) -> i64 {
         clamp(div_ceil(self.nanos, NANO))
     }
 
-    /// Thousandths, rounded up.
+    /// Returns the amount in thousandths, rounded up.
     pub fn millis(self) -> i64 {
         clamp(div_ceil(self.nanos, NANO / 1000))
     }
 
-    /// Billionths, exactly.
+    /// Returns the exact amount in billionths.
     pub const fn nanos(self) -> i128 {
         self.nanos
     }
 
-    /// Whether it is below zero.
+    /// Whether the amount is below zero.
     pub const fn is_negative(self) -> bool {
         self.nanos < 0
     }
 
-    /// Whether it is zero.
+    /// Whether the amount is zero.
     pub const fn is_zero(self) -> bool {
         self.nanos == 0
     }
 
-    /// The sum.
+    /// Adds two quantities, saturating on overflow.
     #[must_use]
     pub const fn plus(self, other: Self) -> Self {
         Self {
@@ -74,7 +74,7 @@ impl Quantity {
         }
     }
 
-    /// The difference.
+    /// Subtracts a quantity, saturating on overflow.
     #[must_use]
     pub const fn minus(self, other: Self) -> Self {
         Self {
@@ -82,7 +82,7 @@ impl Quantity {
         }
     }
 
-    /// The larger of two.
+    /// Returns the larger of two quantities.
     #[must_use]
     pub fn max(self, other: Self) -> Self {
         Ord::max(self, other)
@@ -96,6 +96,7 @@ impl Quantity {
             text.trim_start_matches(|c: char| c.is_ascii_digit() || matches!(c, '+' | '-' | '.'));
         Ok(if suffix.ends_with('i') {
             quantity.format_binary()
+        // A lone `E` is the suffix for exa, not an exponent.
         } else if suffix.starts_with(['e', 'E']) && suffix.len() > 1 {
             quantity.format_exponent()
         } else {
@@ -103,7 +104,7 @@ impl Quantity {
         })
     }
 
-    /// The amount that a JSON text or number stands for.
+    /// Parses a JSON string or number as a quantity.
     pub fn of(value: &Value) -> Option<Self> {
         match value {
             Value::String(text) => text.parse().ok(),
@@ -112,12 +113,13 @@ impl Quantity {
         }
     }
 
-    /// Units as a float, for ratios.
+    /// Returns the amount in units as a float, for computing ratios.
     pub fn as_f64(self) -> f64 {
         self.nanos as f64 / NANO as f64
     }
 
-    /// The canonical text, with a binary suffix where `model` has one and the amount allows it.
+    /// Formats the quantity canonically, with a binary suffix if `model` has one and the amount
+    /// allows it.
     pub fn written_like(self, model: &Value) -> String {
         let is_binary = model.as_str().is_some_and(|text| text.ends_with('i'))
             && self.nanos % (1024 * NANO) == 0;
@@ -129,6 +131,7 @@ impl Quantity {
     }
 
     fn format_binary(self) -> String {
+        // Fractions and amounts below 1Ki have no binary suffix.
         if self.nanos % NANO != 0 || self.nanos.abs() < 1024 * NANO {
             return self.format_decimal();
         }
@@ -214,7 +217,8 @@ impl FromStr for Quantity {
             },
         )?;
         let decimals = i32::try_from(fraction.len()).map_err(|_| ParseQuantityError)?;
-        // Too large is capped, too fine is rounded away from zero, as Kubernetes does.
+        // As in Kubernetes, cap amounts that are too large and round excess precision away from
+        // zero.
         let limit = i128::from(i64::MAX) * NANO;
         let nanos = scale.nanos(mantissa, decimals).min(limit);
         Ok(Self {
@@ -286,7 +290,7 @@ impl Scale {
     }
 }
 
-/// The canonical decimal form.
+/// Formats the quantity in its canonical decimal form.
 impl fmt::Display for Quantity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.format_decimal())

@@ -1,9 +1,9 @@
 //! The registry of kinds: the served resources with their names, verbs and schema types.
 //!
-//! A registry is a value: the built-in rows, and the CustomResourceDefinitions of one view
-//! (`View::registry` in the store). The built-in kinds are the rows of `registry/builtin.tsv`: the
-//! next kind is one line of `served.txt` and its rules. Those of `registry/metrics.tsv` are never
-//! stored.
+//! A registry is a plain value that holds the built-in kinds and the CRDs of one view
+//! (`View::registry` in the store). The built-in kinds are the rows of `registry/builtin.tsv`.
+//! Serving another one takes a line in `served.txt` and the kind's rules. The kinds in
+//! `registry/metrics.tsv` are never stored.
 
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
@@ -30,11 +30,11 @@ const PUBLISHED: &str = concat!(
 /// A subresource, as discovery shows it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Subresource {
-    /// The name: `status`, `scale`, `log`.
+    /// The name, such as `status`, `scale` or `log`.
     pub name: String,
-    /// The kind of its bodies.
+    /// The kind of the request and response bodies.
     pub gvk: Gvk,
-    /// Its verbs.
+    /// The supported verbs.
     pub verbs: Vec<String>,
 }
 
@@ -43,31 +43,31 @@ pub struct Subresource {
 pub struct Resource {
     /// The resource's storage key.
     pub group_resource: GroupResource,
-    /// Its kind and version.
+    /// The resource's group, version and kind.
     pub gvk: Gvk,
     /// The singular name.
     pub singular: String,
-    /// Whether its objects live in namespaces.
+    /// Whether the resource is namespaced rather than cluster-scoped.
     pub namespaced: bool,
-    /// `po`, `deploy`, ...
+    /// Abbreviations for kubectl, such as `po` or `deploy`.
     pub short_names: Vec<String>,
-    /// `all`, ...
+    /// The categories that include the resource, such as `all`.
     pub categories: Vec<String>,
-    /// Its verbs, sorted.
+    /// The supported verbs, sorted.
     pub verbs: Vec<String>,
-    /// Its subresources, sorted by name.
+    /// The subresources, sorted by name.
     pub subresources: Vec<Subresource>,
     /// `storageVersionHash` of legacy discovery.
     pub storage_version_hash: String,
-    /// Its type.
+    /// The resource's type in the schema table.
     pub type_id: TypeId,
-    /// Whether a PUT of an object that is not there creates it.
+    /// Whether a PUT creates the object if it does not exist.
     pub create_on_update: bool,
 }
 
 impl Resource {
-    /// Whether its objects are stored in another form: `events.k8s.io` shows core Events, and
-    /// `autoscaling/v1` shows version 2.
+    /// Whether the objects are stored in another form. `events.k8s.io` is a view of core Events,
+    /// and `autoscaling/v1` is a view of `autoscaling/v2`.
     pub fn is_view(&self) -> bool {
         self.gvk.group_version.group != self.group_resource.group || self.is_autoscaler_v1()
     }
@@ -77,8 +77,8 @@ impl Resource {
             && self.gvk.group_version.version == "v1"
     }
 
-    /// The resource's name in messages: its own group, also where its objects are stored as another
-    /// group's.
+    /// The resource's name in messages. It uses the resource's own group, even if the objects are
+    /// stored under another.
     pub fn published(&self) -> GroupResource {
         let group = self.gvk.group_version.group.clone();
         GroupResource {
@@ -87,8 +87,8 @@ impl Resource {
         }
     }
 
-    /// The path of an object, not yet percent-encoded, or of its collection if `name` is empty. A
-    /// cluster-scoped resource ignores `namespace`.
+    /// Returns the URL path of an object, or of its collection if `name` is empty. The path is not
+    /// percent-encoded. A cluster-scoped resource ignores `namespace`.
     pub fn path(&self, namespace: &str, name: &str) -> String {
         self.gvk.group_version.path(
             &self.group_resource.resource,
@@ -97,12 +97,12 @@ impl Resource {
         )
     }
 
-    /// Whether it has a verb.
+    /// Whether the resource supports a verb.
     pub fn has_verb(&self, verb: &str) -> bool {
         self.verbs.iter().any(|v| v == verb)
     }
 
-    /// The subresource of a name.
+    /// Looks up a subresource by name.
     pub fn subresource(&self, name: &str) -> Option<&Subresource> {
         self.subresources
             .iter()
@@ -110,7 +110,7 @@ impl Resource {
     }
 }
 
-/// The kinds that a server serves. Cloning it copies pointers.
+/// The kinds that a server serves. Cloning is cheap because the data is shared.
 #[derive(Clone, Debug)]
 pub struct Registry {
     schema: Arc<Schema>,
@@ -129,7 +129,7 @@ struct Tables {
 }
 
 impl Registry {
-    /// The built-in kinds, read once.
+    /// Returns the registry of built-in kinds, which is parsed on first use.
     pub fn builtin() -> Self {
         static BUILTIN: LazyLock<Registry> = LazyLock::new(|| {
             let schema = Schema::builtin();
@@ -139,16 +139,17 @@ impl Registry {
         BUILTIN.clone()
     }
 
-    /// A registry of these resources; their order is the order of discovery, of groups and within a
-    /// group.
+    /// Creates a registry. The order of `resources` determines the discovery order, both of groups
+    /// and within each group.
     ///
-    /// Where two are stored under the same group and plural, the first is the one in the version
-    /// that is stored.
+    /// If two resources are stored under the same group and plural, the first must be the storage
+    /// version.
     pub fn new(schema: Arc<Schema>, resources: Vec<Resource>) -> Self {
         let mut by_path: Vec<usize> = (0..resources.len()).collect();
         let mut by_group_resource = by_path.clone();
         let mut by_gvk = by_path.clone();
         by_path.sort_by_key(|&index| path_of(&resources[index]));
+        // The sort is stable, so the storage version stays first among equal keys.
         by_group_resource.sort_by_key(|&index| &resources[index].group_resource);
         by_gvk.sort_by_key(|&index| kind_of(&resources[index]));
         Self {
@@ -163,7 +164,7 @@ impl Registry {
         }
     }
 
-    /// Adds or replaces the CustomResourceDefinition of a name, or removes it with `None`.
+    /// Adds or replaces the CRD called `name`, or removes it if `object` is `None`.
     pub fn define(&mut self, name: &str, object: Option<&Arc<Object>>) {
         let place = definition::group_and_plural(name);
         let found = self.position(place);
@@ -172,7 +173,7 @@ impl Registry {
         definitions.splice(found.map_or_else(|at| at..at, |at| at..at + 1), definition);
     }
 
-    /// Replaces all definitions. An unchanged one keeps its compiled form.
+    /// Replaces all CRDs. An unchanged CRD keeps its compiled form.
     pub fn define_all(&mut self, objects: &mut dyn Iterator<Item = &Arc<Object>>) {
         let mut definitions: Vec<_> = objects.filter_map(|object| self.read(object)).collect();
         definitions.sort_by(|a, b| a.place().cmp(&b.place()));
@@ -188,8 +189,8 @@ impl Registry {
         }
     }
 
-    /// Whether the server keeps objects of its own in a group. A definition there could read and
-    /// delete them, so none counts.
+    /// Whether the server stores its own objects in a group. CRDs in such a group are ignored,
+    /// because they would allow reading and deleting those objects.
     pub fn is_reserved(&self, group: &str) -> bool {
         group == crate::resources::KEY_VALUES.group
             || self
@@ -209,19 +210,19 @@ impl Registry {
             .binary_search_by(|definition| definition.place().cmp(&place))
     }
 
-    /// The definition of a custom resource, established or not.
+    /// Returns the CRD of a custom resource, whether or not it is established.
     pub fn definition(&self, resource: &GroupResource) -> Option<&Arc<Definition>> {
         self.definitions
             .get(self.position((&resource.group, &resource.resource)).ok()?)
     }
 
-    /// The definition of a name such as `widgets.example.com`.
+    /// Looks up a CRD by a name such as `widgets.example.com`.
     pub fn definition_named(&self, name: &str) -> Option<&Arc<Definition>> {
         self.definitions
             .get(self.position(definition::group_and_plural(name)).ok()?)
     }
 
-    /// The definitions of a group, by plural.
+    /// Returns the CRDs of a group, sorted by plural.
     pub fn definitions_of(&self, group: &str) -> &[Arc<Definition>] {
         let rest = &self.definitions[self
             .definitions
@@ -229,8 +230,8 @@ impl Registry {
         &rest[..rest.partition_point(|definition| definition.place().0 == group)]
     }
 
-    /// The same registry with the schema table of one custom resource, for a request on that
-    /// resource.
+    /// Returns a copy that uses the schema table of one custom resource, for handling a request on
+    /// that resource.
     #[must_use]
     pub fn with_schema(&self, schema: Arc<Schema>) -> Self {
         Self {
@@ -239,7 +240,7 @@ impl Registry {
         }
     }
 
-    /// The shapes.
+    /// The schema table that describes the resources' types.
     pub fn schema(&self) -> &Arc<Schema> {
         &self.schema
     }
@@ -281,12 +282,13 @@ impl Registry {
         )
     }
 
-    /// The groups that are served, in discovery order; the core group is the empty one.
+    /// The served groups in discovery order. The core group is the empty string.
     pub fn groups(&self) -> Vec<&str> {
         let mut groups: Vec<&str> = self
             .resources()
             .map(|resource| &*resource.gvk.group_version.group)
             .collect();
+        // The resources of a group are adjacent, so this removes all duplicates.
         groups.dedup();
         groups
     }
@@ -310,7 +312,7 @@ impl Registry {
             .collect()
     }
 
-    /// The resource of a group, version and plural, as a path names it.
+    /// Looks up a resource by the group, version and plural in a request path.
     pub fn by_path(&self, group: &str, version: &str, plural: &str) -> Option<&Resource> {
         self.first(&self.tables.by_path, |resource| {
             order(path_of(resource), (group, version, plural))
@@ -323,7 +325,7 @@ impl Registry {
         })
     }
 
-    /// The resource of a group and plural, in the version that is stored.
+    /// Looks up the storage version of a resource by group and plural.
     pub fn by_group_resource(&self, group_resource: &GroupResource) -> Option<&Resource> {
         self.first(&self.tables.by_group_resource, |resource| {
             resource.group_resource.cmp(group_resource)
@@ -331,7 +333,7 @@ impl Registry {
         .or_else(|| self.definition(group_resource)?.storage())
     }
 
-    /// The resource of a kind.
+    /// Looks up a resource by group, version and kind.
     pub fn by_gvk(&self, group: &str, version: &str, kind: &str) -> Option<&Resource> {
         self.first(&self.tables.by_gvk, |resource| {
             order(kind_of(resource), (group, version, kind))
@@ -342,8 +344,8 @@ impl Registry {
         })
     }
 
-    /// The resource of a plural, a singular, a short name or a kind, optionally followed by
-    /// `.<group>`. As for kubectl, the first group in discovery order wins, and custom groups are
+    /// Looks up a resource by plural, singular, short name or kind, optionally followed by
+    /// `.<group>`. As in kubectl, the first group in discovery order wins. Custom groups are
     /// ordered by name.
     pub fn by_name(&self, name: &str) -> Option<&Resource> {
         let name = name.to_lowercase();
@@ -362,6 +364,7 @@ impl Registry {
             group.is_none_or(|group| resource.gvk.group_version.group == group)
                 && names.any(|known| known.eq_ignore_ascii_case(name))
         })?;
+        // A CRD lists its versions in any order, so pick the preferred one.
         let versions = self
             .definition(&found.group_resource)
             .into_iter()
@@ -371,8 +374,8 @@ impl Registry {
             .or(Some(found))
     }
 
-    /// Words for a client that asked for a plural or a kind of Kubernetes in vain. `None` for other
-    /// names.
+    /// Explains to a client why a request for a Kubernetes plural or kind found nothing. Returns
+    /// `None` for other names.
     pub fn why_unserved(&self, name: &str) -> Option<String> {
         let served = self
             .tables
@@ -389,7 +392,8 @@ impl Registry {
         table::has(PUBLISHED, name).then(|| format!("Coracle does not serve {name}"))
     }
 
-    /// The first resource that an index, sorted by what `compare` looks at, holds equal.
+    /// Returns the first resource in `index` that compares equal. `index` must be sorted
+    /// consistently with `compare`.
     fn first(&self, index: &[usize], compare: impl Fn(&Resource) -> Ordering) -> Option<&Resource> {
         let resources = &self.tables.resources;
         let at = index.partition_point(|&index| compare(&resources[index]).is_lt());
@@ -400,7 +404,7 @@ impl Registry {
     }
 }
 
-/// Orders as tuples do, without a `memcmp` for the empty core group.
+/// Compares like a tuple, but skips `memcmp` for the empty core group.
 fn order(left: (&str, &str, &str), right: (&str, &str, &str)) -> Ordering {
     crate::key::compare(left.0, right.0).then_with(|| (left.1, left.2).cmp(&(right.1, right.2)))
 }

@@ -1,5 +1,5 @@
-//! Requests and responses as plain values: drivers read them from sockets, and controllers' actions
-//! become them.
+//! Requests and responses as plain values. Drivers read requests from sockets, and also create them
+//! from controllers' actions.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -22,21 +22,21 @@ pub enum Method {
     Delete,
 }
 
-/// The user of a request.
+/// The identity of the user who makes a request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct UserInfo {
     /// The user's name, as in `admin` or `system:controller:deployment-controller`.
     pub name: String,
-    /// The user's uid, mostly empty.
+    /// The user's UID, which is usually empty.
     pub uid: String,
     /// The groups the user is in.
     pub groups: Vec<String>,
-    /// Further attributes from the authenticator.
+    /// Additional attributes from the authenticator.
     pub extra: BTreeMap<String, Vec<String>>,
 }
 
 impl UserInfo {
-    /// The user as `UserInfo` of `authentication.k8s.io/v1`.
+    /// Converts the user to a `UserInfo` of `authentication.k8s.io/v1`.
     pub fn to_value(&self) -> Value {
         let mut info = json!({ "username": self.name, "groups": self.groups });
         if !self.uid.is_empty() {
@@ -72,12 +72,12 @@ impl UserInfo {
         self.groups.iter().any(|group| group == "system:masters")
     }
 
-    /// A controller of the control plane: `system:controller:<name>`.
+    /// The user of a control plane controller, `system:controller:<name>`.
     pub fn controller(name: &str) -> Self {
         Self::admin(&format!("system:controller:{name}"))
     }
 
-    /// A node's agent: `system:node:<name>`.
+    /// The user of a node's agent, `system:node:<name>`.
     pub fn node(name: &str) -> Self {
         let groups = vec!["system:nodes".into(), "system:authenticated".into()];
         Self {
@@ -96,7 +96,7 @@ pub enum Body {
     Empty,
     /// Bytes in the request's content type.
     Bytes(Bytes),
-    /// A value that never was bytes: a request made in the process. It counts as JSON.
+    /// An unserialized value from an in-process request. It is treated as JSON.
     Value(Value),
 }
 
@@ -107,16 +107,16 @@ pub struct Request {
     pub method: Method,
     /// The path, percent-decoded, without the query.
     pub path: String,
-    /// The query's pairs, decoded, in order.
+    /// The decoded query parameters, in order.
     pub query: Vec<(String, String)>,
-    /// `Content-Type`, whole.
+    /// The full `Content-Type` header.
     pub content_type: Option<String>,
-    /// `Accept`, whole.
+    /// The full `Accept` header.
     pub accept: Option<String>,
-    /// `User-Agent`, whole: the default field manager is its part before `/`.
+    /// The full `User-Agent` header. The part before `/` is the default field manager.
     pub user_agent: Option<String>,
-    /// Other headers that a handler may read, names in lower case (`if-none-match`,
-    /// `impersonate-user`, ...).
+    /// Other headers that a handler may read, with lowercase names such as `if-none-match` or
+    /// `impersonate-user`.
     pub headers: Vec<(String, String)>,
     /// The body.
     pub body: Body,
@@ -125,7 +125,7 @@ pub struct Request {
 }
 
 impl Request {
-    /// A request made in the process: JSON in, JSON out.
+    /// Creates an in-process request, which uses JSON in both directions.
     pub fn new(method: Method, path: impl Into<String>, user: UserInfo) -> Self {
         Self {
             method,
@@ -140,14 +140,14 @@ impl Request {
         }
     }
 
-    /// Adds a pair to the query.
+    /// Adds a query parameter.
     #[must_use]
     pub fn query(mut self, name: &str, value: impl Into<String>) -> Self {
         self.query.push((name.into(), value.into()));
         self
     }
 
-    /// Sets the body to a value; the content type is JSON unless one is given.
+    /// Sets the body to a value. The content type defaults to JSON.
     #[must_use]
     pub fn json(mut self, value: Value) -> Self {
         self.body = Body::Value(value);
@@ -184,7 +184,7 @@ impl Request {
         self.dry_run_values().next().is_some()
     }
 
-    /// The first value of a header; `name` is in lower case.
+    /// Returns the first value of a header. `name` must be lowercase.
     pub fn header(&self, name: &str) -> Option<&str> {
         self.headers
             .iter()
@@ -193,21 +193,21 @@ impl Request {
     }
 }
 
-/// A whole response, as plain data.
+/// A complete response, as plain data.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Response {
     /// The HTTP status code.
     pub status: u16,
-    /// The headers, names in lower case; `content-type` is among them where there is a body.
+    /// The headers, with lowercase names. They include `content-type` if there is a body.
     pub headers: Vec<(&'static str, String)>,
-    /// The body in pieces, so that a list is not copied together.
+    /// The body in chunks, so that a list's items need not be copied into one buffer.
     pub body: Vec<Bytes>,
     /// The audit annotations, by name. Clients do not receive them.
     pub annotations: Vec<(Cow<'static, str>, String)>,
 }
 
 impl Response {
-    /// A JSON response of bytes that are JSON already.
+    /// Creates a response from serialized JSON.
     pub fn json(status: u16, body: impl Into<Bytes>) -> Self {
         Self {
             status,
@@ -233,7 +233,7 @@ impl Response {
         (200..300).contains(&self.status)
     }
 
-    /// The body in one piece.
+    /// Returns the body as one contiguous buffer.
     pub fn bytes(&self) -> Bytes {
         match self.body.as_slice() {
             [] => Bytes::new(),
@@ -242,12 +242,13 @@ impl Response {
         }
     }
 
-    /// The body as a value; null when it is no JSON.
+    /// Parses the body. Returns null if it is not JSON.
     pub fn value(&self) -> Value {
         serde_json::from_slice(&self.bytes()).unwrap_or(Value::Null)
     }
 
-    /// The body as a `Status`, when the response is a failure.
+    /// Returns the body as a `Status` if the response is a failure. A body that is not a `Status`
+    /// becomes the message.
     pub fn failure(&self) -> Option<Status> {
         if self.is_success() {
             return None;
@@ -280,7 +281,7 @@ impl From<Status> for Response {
 }
 
 impl Method {
-    /// The lower-case method, as roles name it for a path without a resource.
+    /// The lowercase method name, which roles use as the verb for non-resource paths.
     pub fn as_verb(self) -> &'static str {
         match self {
             Self::Get => "get",

@@ -5,12 +5,12 @@ use serde::{Deserialize, Deserializer};
 use crate::GroupResource;
 use crate::key::Text;
 
-/// The rows of guests' key-value store, in the namespaces of the ServiceAccounts that they belong
-/// to. The API does not serve them. Guests reach them through their node, and the leader removes
-/// them.
+/// The entries of the guests' key-value store, each in the namespace of the ServiceAccount that
+/// owns it. The API does not serve them. Guests access them through their node, and the leader
+/// removes them.
 pub const KEY_VALUES: GroupResource = GroupResource::builtin("coracle.dev", "keyvalues");
 
-/// A known resource decodes to its constant, which takes no memory in a key.
+/// A known resource decodes to its constant, so that keys need not allocate for it.
 impl<'de> Deserialize<'de> for GroupResource {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         #[derive(Deserialize)]

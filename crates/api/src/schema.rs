@@ -1,9 +1,9 @@
 //! The schema table: the shape of every type, which drives strict decoding, merging, apply,
 //! protobuf and OpenAPI.
 //!
-//! The table of the built-in kinds is a compact text in `schema/builtin.tsv`, made by the crate's
-//! `generate-schema` example out of the published API documents. A CustomResourceDefinition brings
-//! a table of its own.
+//! The table of built-in kinds is stored compactly in `schema/builtin.tsv`. The crate's
+//! `generate-schema` example generates it from the published API documents. Each CRD has its own
+//! table.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock, OnceLock};
@@ -19,27 +19,27 @@ mod tests;
 pub use field_table::FieldTable;
 pub use table::full_name;
 
-/// A type in a [`Schema`].
+/// The ID of a type in a [`Schema`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TypeId(pub u32);
 
 /// The type of a field's value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Shape {
-    /// Text.
+    /// A string.
     String,
-    /// Base64 text (`[]byte`).
+    /// A base64-encoded string (`[]byte`).
     Bytes,
-    /// A whole number of 32 or 64 bits.
+    /// An integer of 32 or 64 bits.
     Integer {
         /// The width in bits.
         bits: u8,
     },
     /// Any number.
     Number,
-    /// True or false.
+    /// A boolean.
     Boolean,
-    /// `resource.Quantity`: a text, or a number that becomes one.
+    /// `resource.Quantity`: a string, or a number that is converted to one.
     Quantity,
     /// `intstr.IntOrString`.
     IntOrString,
@@ -47,39 +47,38 @@ pub enum Shape {
     Time,
     /// `metav1.MicroTime`.
     MicroTime,
-    /// `metav1.Duration`: a text.
+    /// `metav1.Duration`, encoded as a string.
     Duration,
     /// An object of a named type.
     Object(TypeId),
-    /// An object of a named type, or a boolean or a list in its place: `JSONSchemaPropsOrBool` and
-    /// the like.
+    /// An object of a named type, or a boolean or list instead, as in `JSONSchemaPropsOrBool`.
     ObjectOr(TypeId),
     /// A list.
     List(Box<Shape>),
-    /// A map from text.
+    /// A map with string keys.
     Map(Box<Shape>),
-    /// Anything: RawExtension, FieldsV1, JSON.
+    /// Any JSON value, as in `RawExtension`, `FieldsV1` and `JSON`.
     Any,
 }
 
 /// How a list merges under server-side apply.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum ListType {
-    /// As a whole.
+    /// The list is replaced as a whole.
     #[default]
     Atomic,
-    /// As a set of scalars.
+    /// The list is a set of scalars.
     Set,
-    /// By these keys of its items.
+    /// The list's items are identified by these keys.
     Map(Vec<String>),
 }
 
 /// How a list merges under strategic merge patch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PatchStrategy {
-    /// `merge`: a list merges by key (or as a set, when it has none); otherwise it is replaced.
+    /// `merge`: the list merges by key, or as a set if it has no key. Otherwise, it is replaced.
     pub merge: bool,
-    /// `retainKeys`.
+    /// `retainKeys`: a patch may list the keys to keep, which deletes all others.
     pub retain_keys: bool,
     /// `replace`: an object is replaced as a whole.
     pub replace: bool,
@@ -90,25 +89,26 @@ pub struct PatchStrategy {
 pub struct Field {
     /// The JSON name.
     pub name: String,
-    /// The type of its value.
+    /// The type of the field's value.
     pub shape: Shape,
-    /// Whether the published schema says it is required.
+    /// Whether the published schema marks the field as required.
     pub required: bool,
-    /// The schema's default: for the keys of server-side apply only.
+    /// The schema's default. It is used for list keys in server-side apply, not for defaulting
+    /// objects.
     pub default: Option<Value>,
-    /// How it merges under apply, for lists.
+    /// How a list merges under server-side apply.
     pub list_type: ListType,
     /// Whether a map or object is one value under apply.
     pub atomic: bool,
-    /// Whether an object of a type that is one value elsewhere merges field by field here.
+    /// Whether the object merges field by field here, although its type is atomic elsewhere.
     pub granular: bool,
-    /// How it merges under strategic merge patch.
+    /// How the field merges under strategic merge patch.
     pub patch_strategy: PatchStrategy,
     /// The key of a list that merges under strategic merge patch.
     pub merge_key: Option<String>,
-    /// The values of an enumeration; empty for other fields.
+    /// The allowed values of an enumeration, or empty for other fields.
     pub enumeration: Vec<String>,
-    /// The protobuf field number; zero where it has none.
+    /// The protobuf field number, or zero if there is none.
     pub proto_number: u32,
     /// Whether the Go field is a pointer.
     pub pointer: bool,
@@ -116,14 +116,14 @@ pub struct Field {
     pub omit_empty: bool,
     /// Whether the Go field has `omitzero`: a zero struct or time is left out rather than written.
     pub omit_zero: bool,
-    /// Whether the field belongs to a feature that is off by default: a client may send the field,
-    /// and its value is dropped.
+    /// Whether the field belongs to a feature that is off by default. A client may send the field,
+    /// but its value is dropped.
     pub off: bool,
 }
 
 impl Field {
-    /// An optional field of this shape with nothing special about it: as Go has it with
-    /// `omitempty`, atomic if it is a list.
+    /// Creates a plain optional field. It behaves like a Go field with `omitempty`, and is atomic
+    /// if it is a list.
     pub fn new(name: &str, shape: Shape) -> Self {
         Self {
             name: name.to_owned(),
@@ -145,22 +145,22 @@ impl Field {
     }
 }
 
-/// One type.
+/// A named object type and its fields.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Type {
     /// The full name, as in `io.k8s.api.core.v1.Pod`.
     pub name: String,
     /// The fields by name.
     pub fields: FieldTable,
-    /// Whether objects of it are one value under apply wherever they stand.
+    /// Whether server-side apply treats objects of this type as one value wherever they appear.
     pub atomic: bool,
-    /// In a custom type, the form of the fields that it does not name. Without it the server prunes
+    /// For a custom type, the schema of undeclared fields. If this is `None`, the server prunes
     /// them.
     pub additional: Option<Box<Field>>,
 }
 
 impl Type {
-    /// The last part of its name: the Go struct's.
+    /// The last segment of the full name, which is the name of the Go struct.
     pub fn short_name(&self) -> &str {
         self.name.rsplit('.').next().unwrap_or(&self.name)
     }
@@ -171,10 +171,11 @@ impl Type {
 pub enum ProtoMember {
     /// The field of this name.
     Field(String),
-    /// A message that JSON does not nest (an embedded Go struct): its own numbers and the names of
-    /// this type's fields.
+    /// An embedded Go struct, which is a nested message in protobuf but inlined in JSON. Maps the
+    /// message's field numbers to the names of this type's fields.
     Nested(BTreeMap<u32, String>),
-    /// The same for a message that is a type of the table: all its fields are also this type's.
+    /// Like `Nested`, for a message that has its own type in the table. All of its fields are also
+    /// fields of this type.
     Embedded(TypeId),
 }
 
@@ -183,16 +184,16 @@ pub enum ProtoMember {
 pub struct Schema {
     slots: Vec<Slot>,
     by_name: BTreeMap<String, TypeId>,
-    /// In the table of a custom resource: the built-in table, and the types from
-    /// [`Self::CUSTOM_ROOT`] on.
+    /// For a custom resource, the built-in table and the custom types, whose IDs start at
+    /// [`Self::CUSTOM_ROOT`].
     custom: Option<(Arc<Self>, Vec<Type>)>,
 }
 
-/// A type and its indexes. Each is built at its first use, so a start pays only for the kinds that
-/// it writes.
+/// A type and its indexes. Each is built on first use, so startup pays only for the kinds that it
+/// writes.
 #[derive(Clone, Debug, Default)]
 struct Slot {
-    /// The type's lines of the built-in table; empty for a type that was given as a value.
+    /// The type's lines in the built-in table, or empty for a type that was passed in as a value.
     lines: &'static str,
     parsed: OnceLock<Type>,
     written_when_absent: OnceLock<Vec<String>>,
@@ -200,7 +201,7 @@ struct Slot {
 }
 
 impl Schema {
-    /// The types of the built-in kinds, read once.
+    /// Returns the shared table of built-in types.
     pub fn builtin() -> Arc<Self> {
         static BUILTIN: LazyLock<Arc<Schema>> = LazyLock::new(|| {
             Arc::new(table::index(concat!(
@@ -211,7 +212,7 @@ impl Schema {
         BUILTIN.clone()
     }
 
-    /// A table of these types.
+    /// Creates a table from a list of types.
     pub fn new(types: Vec<Type>) -> Self {
         let by_name = types
             .iter()
@@ -240,7 +241,7 @@ impl Schema {
         self.custom.as_ref().map_or(self, |(builtin, _)| builtin)
     }
 
-    /// The type of an id, which must be one of this table's.
+    /// Returns the type with this ID, which must belong to this table.
     pub fn get(&self, id: TypeId) -> &Type {
         match &self.custom {
             Some((_, types)) if id.is_custom() => &types[(id.0 - Self::CUSTOM_ROOT.0) as usize],
@@ -251,7 +252,7 @@ impl Schema {
         }
     }
 
-    /// The id of a full name.
+    /// Looks up a type's ID by its full name.
     pub fn find(&self, name: &str) -> Option<TypeId> {
         self.base().by_name.get(name).copied()
     }
@@ -296,7 +297,7 @@ impl Schema {
 }
 
 impl Field {
-    /// Go's `omitempty` leaves out nil, zero scalars and empty lists and maps, but no structs.
+    /// Go's `omitempty` omits nil, zero scalars, and empty lists and maps, but never structs.
     fn written_when_absent(&self) -> bool {
         let is_struct = matches!(
             self.shape,

@@ -20,17 +20,17 @@ pub struct ParseSelectorError(pub String);
 /// How a requirement compares.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Operator {
-    /// The value is one of the given.
+    /// The label has one of the given values.
     In,
-    /// The label is absent, or its value none of the given.
+    /// The label is absent or has none of the given values.
     NotIn,
-    /// The label is there.
+    /// The label is present.
     Exists,
-    /// The label is not there.
+    /// The label is absent.
     DoesNotExist,
-    /// The value is a number greater than the given.
+    /// The label's value is an integer greater than the given one.
     GreaterThan,
-    /// The value is a number less than the given.
+    /// The label's value is an integer less than the given one.
     LessThan,
 }
 
@@ -39,14 +39,14 @@ pub enum Operator {
 pub struct Requirement {
     /// The label's key.
     pub key: String,
-    /// The operator.
+    /// How the label is compared with `values`.
     pub operator: Operator,
     /// The values to compare with.
     pub values: Vec<String>,
 }
 
 impl Requirement {
-    /// Whether labels meet it.
+    /// Whether the labels meet this requirement.
     pub fn matches(&self, labels: &BTreeMap<String, String>) -> bool {
         let value = labels.get(&self.key);
         let number = |text: &str| text.parse::<i64>().ok();
@@ -68,7 +68,7 @@ impl Requirement {
     }
 }
 
-/// Requirements that all must hold; without any, everything matches.
+/// A set of requirements that must all hold. A selector without requirements matches everything.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LabelSelector {
     /// The requirements.
@@ -90,7 +90,7 @@ impl LabelSelector {
         }
     }
 
-    /// Reads the query form: `app=web,tier in (a,b),!old`.
+    /// Parses the query string form, such as `app=web,tier in (a,b),!old`.
     pub fn parse(text: &str) -> Result<Self, ParseSelectorError> {
         Ok(Self {
             requirements: parse::labels(text)?,
@@ -98,7 +98,7 @@ impl LabelSelector {
         })
     }
 
-    /// Reads `metav1.LabelSelector` (`matchLabels`, `matchExpressions`); null matches nothing.
+    /// Reads a `metav1.LabelSelector` (`matchLabels`, `matchExpressions`). Null matches nothing.
     pub fn from_value(selector: &Value) -> Result<Self, ParseSelectorError> {
         if selector.is_null() {
             return Ok(Self::nothing());
@@ -138,6 +138,7 @@ impl LabelSelector {
     /// Reads the `spec.selector` of any workload: a ReplicationController's map of strings, or a
     /// `metav1.LabelSelector`.
     pub fn of_workload(selector: &Value) -> Result<Self, ParseSelectorError> {
+        // The fields of a `metav1.LabelSelector` are never strings.
         let is_map = selector
             .as_object()
             .is_some_and(|fields| fields.values().any(Value::is_string));
@@ -148,7 +149,8 @@ impl LabelSelector {
         }
     }
 
-    /// Every pair of a map of strings must be there, as in a Service's `spec.selector`.
+    /// Creates a selector that requires every pair in a map of strings, like a Service's
+    /// `spec.selector`.
     pub fn from_map(map: &Value) -> Self {
         let requirement = |(key, value): (&String, &Value)| Requirement {
             key: key.clone(),
@@ -175,13 +177,13 @@ impl LabelSelector {
                 .all(|requirement| requirement.matches(labels))
     }
 
-    /// Whether it matches everything.
+    /// Whether the selector matches everything.
     pub fn is_everything(&self) -> bool {
         !self.nothing && self.requirements.is_empty()
     }
 }
 
-/// The query form, as `/scale` reports it.
+/// Formats the selector in the query string form, as `/scale` reports it.
 impl std::fmt::Display for LabelSelector {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         for (index, requirement) in self.requirements.iter().enumerate() {
@@ -210,13 +212,13 @@ impl std::fmt::Display for LabelSelector {
 pub struct FieldRequirement {
     /// The field's path, as in `spec.nodeName`.
     pub field: String,
-    /// The value.
+    /// The value to compare with.
     pub value: String,
-    /// Whether the field must have another value instead.
+    /// Whether the field must differ from `value` instead of being equal to it.
     pub negated: bool,
 }
 
-/// Requirements on fields that all must hold.
+/// A set of requirements on fields that must all hold.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FieldSelector {
     /// The requirements.
@@ -224,23 +226,23 @@ pub struct FieldSelector {
 }
 
 impl FieldSelector {
-    /// Reads the query form: `metadata.name=web,status.phase!=Running`, with `\` before a `,`, `=`
-    /// or `\` of a value.
+    /// Parses the query string form, such as `metadata.name=web,status.phase!=Running`. In a value,
+    /// `\` escapes a `,`, `=` or `\`.
     pub fn parse(text: &str) -> Result<Self, ParseSelectorError> {
         Ok(Self {
             requirements: parse::fields(text)?,
         })
     }
 
-    /// Whether every requirement holds; `field` gives the value of a field, empty where it is
-    /// absent.
+    /// Whether every requirement holds. `field` returns a field's value, or an empty string if it
+    /// is absent.
     pub fn matches<'a>(&self, field: impl Fn(&str) -> &'a str) -> bool {
         self.requirements
             .iter()
             .all(|r| (field(&r.field) == r.value) != r.negated)
     }
 
-    /// The value that a field must have, where the selector says so.
+    /// Returns the value that the selector requires a field to equal, if any.
     pub fn exact(&self, field: &str) -> Option<&str> {
         self.requirements
             .iter()
@@ -249,7 +251,8 @@ impl FieldSelector {
     }
 }
 
-/// Checks a qualified name, as label keys are: `[prefix/]name`; the error names the defect.
+/// Validates a label key, which has the form `[prefix/]name`. The error describes the first
+/// problem.
 pub fn check_label_key(key: &str) -> Result<(), String> {
     let (prefix, name) = key
         .split_once('/')
@@ -271,7 +274,8 @@ pub fn check_label_key(key: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// Whether a text is of letters, digits, `-`, `_` and `.`, with a letter or digit at both ends.
+/// Whether a string consists of letters, digits, `-`, `_` and `.`, and starts and ends with a
+/// letter or digit.
 pub fn is_label_text(text: &str) -> bool {
     let bytes = text.as_bytes();
     let ends = |byte: Option<&u8>| byte.is_some_and(u8::is_ascii_alphanumeric);
@@ -282,13 +286,13 @@ pub fn is_label_text(text: &str) -> bool {
             .all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.'))
 }
 
-/// Whether a text is a lower-case RFC 1123 subdomain: labels of letters, digits and `-`, joined by
+/// Whether a string is a lowercase RFC 1123 subdomain: labels of letters, digits and `-`, joined by
 /// dots.
 pub fn is_dns_subdomain(text: &str) -> bool {
     text.split('.').all(is_dns_label)
 }
 
-/// Whether a text is a lower-case RFC 1123 label.
+/// Whether a string is a lowercase RFC 1123 label.
 pub fn is_dns_label(text: &str) -> bool {
     let bytes = text.as_bytes();
     let alphanumeric = |byte: &u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();

@@ -1,6 +1,6 @@
-//! `metav1.Status`: the error (or bare success) that a client sees.
+//! `metav1.Status`, which reports an error or a success without an object.
 //!
-//! Messages and reasons follow `k8s.io/apimachinery/pkg/api/errors`; clients test the reason,
+//! Messages and reasons follow `k8s.io/apimachinery/pkg/api/errors`. Clients check the reason, and
 //! people read the message.
 
 use std::fmt;
@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::GroupResource;
 
-/// Why a request failed, as clients test it.
+/// The machine-readable reason why a request failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Reason {
@@ -21,46 +21,46 @@ pub enum Reason {
     Conflict,
     /// 410: the revision is no longer kept.
     Expired,
-    /// 403: the user may not do that, or admission refuses it.
+    /// 403: the user lacks permission, or admission rejected the request.
     Forbidden,
-    /// 410: the object will not come back.
+    /// 410: the object is permanently unavailable.
     Gone,
     /// 500: something in the server went wrong.
     InternalError,
     /// 422: a field is not valid.
     Invalid,
-    /// 405: the resource has no such method.
+    /// 405: the resource does not support the method.
     MethodNotAllowed,
-    /// 406: no representation that the client accepts.
+    /// 406: the server has no representation that the client accepts.
     NotAcceptable,
     /// 404: there is no such object.
     NotFound,
     /// 413: the body is too large.
     RequestEntityTooLarge,
-    /// 503: the server cannot answer now.
+    /// 503: the server cannot handle the request right now.
     ServiceUnavailable,
-    /// 500: the server ran out of time and the request may be tried again.
+    /// 500: the server timed out, and the request may be retried.
     ServerTimeout,
-    /// 504: the request ran out of time.
+    /// 504: the request timed out.
     Timeout,
     /// 429: too many requests.
     TooManyRequests,
     /// 401: authentication failed.
     Unauthorized,
-    /// 415: the body is of a type that is not understood.
+    /// 415: the body's media type is not supported.
     UnsupportedMediaType,
 }
 
-/// One of the reasons of a failure, mostly a field that is not valid.
+/// One cause of a failure, usually an invalid field.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cause {
-    /// `FieldValueRequired`, `FieldManagerConflict`, ...
+    /// A machine-readable reason, such as `FieldValueRequired` or `FieldManagerConflict`.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub reason: String,
     /// The description of the problem.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub message: String,
-    /// Which field, as in `spec.containers[0].name`.
+    /// The path of the field, such as `spec.containers[0].name`.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub field: String,
 }
@@ -72,19 +72,19 @@ pub struct StatusDetails {
     /// The object's name.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub name: String,
-    /// Its group.
+    /// The object's API group.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub group: String,
-    /// Its resource (its kind where the reason is `Invalid`).
+    /// The object's resource, or its kind if the reason is `Invalid`.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub kind: String,
-    /// Its uid.
+    /// The object's UID.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub uid: String,
-    /// Every reason of the failure.
+    /// All causes of the failure.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub causes: Vec<Cause>,
-    /// When to try again, in seconds.
+    /// How many seconds to wait before retrying.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub retry_after_seconds: i32,
 }
@@ -105,7 +105,7 @@ fn is_no_code(code: &u16) -> bool {
     *code == 0
 }
 
-/// Errors as Go's `Aggregate` prints them: one for itself, more in brackets.
+/// Formats errors like Go's `Aggregate`: a single error as is, and several in brackets.
 pub fn aggregate(errors: &[String]) -> String {
     if let [one] = errors {
         one.clone()
@@ -115,8 +115,8 @@ pub fn aggregate(errors: &[String]) -> String {
 }
 
 impl Cause {
-    /// Several causes as one text, as Kubernetes prints them: one for itself, more in brackets, and
-    /// each once.
+    /// Formats causes as Kubernetes does: a single cause as is, and several in brackets, without
+    /// duplicates.
     pub fn join(causes: &[Self]) -> String {
         let mut each: Vec<String> = Vec::with_capacity(causes.len());
         let mut seen = std::collections::BTreeSet::new();
@@ -134,13 +134,13 @@ impl Cause {
     }
 }
 
-/// The body of an answer that is no object.
+/// The body of a response that does not return an object.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Status {
     /// `Success` or `Failure`.
     pub status: String,
-    /// The description for people.
+    /// A human-readable description.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub message: String,
     /// The machine-readable reason.
@@ -149,13 +149,13 @@ pub struct Status {
     /// The object that the status refers to.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub details: Option<StatusDetails>,
-    /// The HTTP status code; zero for a bare success.
+    /// The HTTP status code, or zero for a bare success.
     #[serde(default, skip_serializing_if = "is_no_code")]
     pub code: u16,
 }
 
 impl Status {
-    /// A failure with a code, a reason (some of Kubernetes' have none) and a message.
+    /// Creates a failure. The reason is optional because some of Kubernetes' errors have none.
     pub fn failure(code: u16, reason: Option<Reason>, message: impl Into<String>) -> Self {
         Self {
             status: "Failure".into(),
@@ -166,7 +166,7 @@ impl Status {
         }
     }
 
-    /// A success without an object. The answer to a deletion has the code 0.
+    /// Creates a success without an object. The response to a deletion has the code 0.
     pub fn success(code: u16) -> Self {
         Self {
             status: "Success".into(),
@@ -174,7 +174,7 @@ impl Status {
         }
     }
 
-    /// The same with details.
+    /// Attaches details to the status.
     #[must_use]
     pub fn with_details(mut self, details: StatusDetails) -> Self {
         self.details = Some(details);
@@ -191,7 +191,7 @@ impl Status {
         .about(resource, name)
     }
 
-    /// 404 for a path that leads nowhere.
+    /// 404 for an unknown path.
     pub fn unknown_path() -> Self {
         Self::failure(
             404,
@@ -217,7 +217,7 @@ impl Status {
         Self::failure(409, Some(Reason::Conflict), message).about(resource, name)
     }
 
-    /// The conflict of a stale `resourceVersion`.
+    /// 409 for a stale `resourceVersion`.
     pub fn modified(resource: &GroupResource, name: &str) -> Self {
         let why = "the object has been modified; please apply your changes to the latest version and try again";
         Self::conflict(resource, name, why)
@@ -238,7 +238,7 @@ impl Status {
         .about(resource, name)
     }
 
-    /// 400 with a free text.
+    /// 400 with a free-form message.
     pub fn bad_request(message: impl Into<String>) -> Self {
         Self::failure(400, Some(Reason::BadRequest), message)
     }
@@ -256,7 +256,7 @@ impl Status {
         })
     }
 
-    /// 405.
+    /// 405 for a method that the resource does not support.
     pub fn method_not_allowed() -> Self {
         let message = "the server does not allow this method on the requested resource";
         Self::failure(405, Some(Reason::MethodNotAllowed), message)
@@ -265,8 +265,8 @@ impl Status {
 
     /// 422: `<Kind>[.group] "<name>" is invalid: <causes>`, with every cause in the details.
     ///
-    /// `kind` and `group` are the object's; a cause's message is joined to its field as Kubernetes
-    /// prints field errors.
+    /// `kind` and `group` identify the object's type. Each cause's message follows its field, as in
+    /// Kubernetes' field errors.
     pub fn invalid(group: &str, kind: &str, name: &str, causes: Vec<Cause>) -> Self {
         let subject = if group.is_empty() {
             kind.to_owned()
@@ -289,7 +289,7 @@ impl Status {
         .with_details(details)
     }
 
-    /// Whether it is a failure with this reason.
+    /// Whether this is a failure with the given reason.
     pub fn is(&self, reason: Reason) -> bool {
         self.reason == Some(reason)
     }
@@ -303,7 +303,8 @@ impl Status {
         })
     }
 
-    /// The JSON that a client sees: `kind`, `apiVersion` and an empty `metadata` around it.
+    /// Serializes the status as a client sees it, with `kind`, `apiVersion` and an empty
+    /// `metadata`.
     pub fn to_json(&self) -> Vec<u8> {
         #[derive(Serialize)]
         #[serde(rename_all = "camelCase")]

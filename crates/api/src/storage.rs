@@ -1,5 +1,5 @@
-//! Claims, volumes and storage classes, as the API server, the binder, the scheduler and the nodes
-//! all read them.
+//! Rules for claims, volumes and storage classes that the API server, the binder, the scheduler and
+//! the nodes share.
 //!
 //! Source of the rules: <https://kubernetes.io/docs/concepts/storage/persistent-volumes/>.
 
@@ -16,30 +16,30 @@ use crate::typed::{
 use crate::well_known::{BETA_STORAGE_CLASS_ANNOTATION, DEFAULT_STORAGE_CLASS_ANNOTATION};
 use crate::{Fields, LabelSelector, Object, ObjectKey, Quantity};
 
-/// The provisioner and CSI driver name of volumes that are folders of a node.
+/// The provisioner and CSI driver name for volumes that are directories on a node.
 pub const LOCAL_DRIVER: &str = "local.coracle.dev";
-/// On a local volume: the annotation with the folder's absolute path, and the finalizer that holds
-/// the volume until the folder is gone.
+/// On a local volume, both the annotation with the directory's absolute path and the finalizer that
+/// keeps the volume until the directory is deleted.
 pub const FOLDER: &str = "coracle.dev/folder";
-/// `status.reason` of a local volume whose folder its node cannot make, find or remove.
-/// `status.message` says more.
+/// The `status.reason` of a local volume whose node cannot create, find or remove its directory.
+/// `status.message` has the details.
 pub const FOLDER_FAILED: &str = "FolderFailed";
-/// The annotation of a local volume that has a [`Move`] as JSON. No pod starts with the volume
-/// meanwhile. Removing it cancels the move.
+/// The annotation that holds a local volume's pending [`Move`] as JSON. No pod starts with the
+/// volume while it is set. Removing it cancels the move.
 pub const MOVE: &str = "coracle.dev/move";
-/// The annotation of a local volume with the reason why its last move failed. The volume stayed
-/// where it was.
+/// The annotation that explains why a local volume's last move failed. The volume stayed where it
+/// was.
 pub const MOVE_FAILED: &str = "coracle.dev/move-failed";
-/// The annotation of a moved volume with its former node, until that node has removed the old
-/// folder.
+/// The annotation that names a moved volume's former node, until that node has removed the old
+/// directory.
 pub const MOVED_FROM: &str = "coracle.dev/moved-from";
-/// The annotation of a local volume that was created for a restore. No pod starts with the volume
+/// The annotation on a local volume that was created for a restore. No pod starts with the volume
 /// until a restore has filled it. A new volume inherits the annotation from its claim, so it is
-/// never without it.
+/// protected from the start.
 pub const AWAITS_RESTORE: &str = "coracle.dev/awaits-restore";
-/// The annotation of a claim with the node that the scheduler chose for its first pod.
+/// The claim annotation that names the node that the scheduler chose for the claim's first pod.
 pub const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
-/// The annotation that tells a binding of the control plane from a user's own.
+/// The annotation that marks a binding as made by the control plane rather than by a user.
 pub const BOUND_BY_CONTROLLER: &str = "pv.kubernetes.io/bound-by-controller";
 /// The finalizer that holds a claim while a pod uses it.
 pub const CLAIM_PROTECTION: &str = "kubernetes.io/pvc-protection";
@@ -48,16 +48,17 @@ pub const VOLUME_PROTECTION: &str = "kubernetes.io/pv-protection";
 /// The provisioner of a class that only groups existing volumes.
 pub const NO_PROVISIONER: &str = "kubernetes.io/no-provisioner";
 
-/// The order to put a local volume's files on a node.
+/// A request to put a local volume's files on a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Move {
-    /// Tells this order from earlier ones, and names the upload of a restore: 1 to 64 letters and
-    /// digits.
+    /// Distinguishes this request from earlier ones, and names the upload of a restore. It consists
+    /// of 1 to 64 letters and digits.
     pub id: String,
-    /// The node, which carries out the order.
+    /// The destination node, which carries out the move.
     pub to: String,
-    /// Whether the files come from an upload to that node, and not from the volume's present node.
+    /// Whether the files come from an upload to that node rather than from the volume's current
+    /// node.
     pub restores: bool,
     /// Whether the node may delete pods that no controller replaces.
     pub force: bool,
@@ -65,18 +66,18 @@ pub struct Move {
 
 /// Attributes that the API server stores beside objects, so that readers need not decode them.
 pub mod attribute {
-    /// Of a pod: the names of its claims, parted by commas.
+    /// On a pod: the names of its claims, separated by commas.
     pub const CLAIMS: &str = "claims";
-    /// Of a volume, indexed: `namespace/name` of its claim. It is empty for a free volume.
+    /// On a volume, indexed: the `namespace/name` of its claim, or empty if the volume is free.
     pub const CLAIM: &str = "claim";
-    /// Of a local volume, indexed: its node.
+    /// On a local volume, indexed: the name of its node.
     pub const NODE: &str = "node";
-    /// Of a claim, indexed: its volume. It is empty for an unbound claim.
+    /// On a claim, indexed: the name of its volume, or empty if the claim is unbound.
     pub const VOLUME: &str = "volume";
 }
 
-/// The name of the claim behind an item of a pod's `spec.volumes`, generic ephemeral volumes
-/// included.
+/// Returns the name of the claim that an item of a pod's `spec.volumes` uses. This includes generic
+/// ephemeral volumes.
 pub fn claim_name(pod: &str, volume: Volume<'_>) -> Option<String> {
     if volume.ephemeral().exists() {
         return Some(format!("{pod}-{}", volume.name()));
@@ -104,14 +105,15 @@ pub fn claim_attribute(claim: &ObjectKey) -> String {
     format!("{}/{}", claim.namespace, claim.name)
 }
 
-/// The class that a claim or a volume names. An empty name asks for no class; `None` leaves the
-/// choice to the cluster.
+/// Returns the storage class of a claim or volume. An empty name explicitly requests no class,
+/// while `None` leaves the choice to the cluster.
 pub fn class_name(object: &Value) -> Option<&str> {
+    // As in Kubernetes, the deprecated annotation takes precedence over the field.
     let annotated = object["metadata"]["annotations"][BETA_STORAGE_CLASS_ANNOTATION].as_str();
     annotated.or_else(|| object["spec"]["storageClassName"].as_str())
 }
 
-/// The key of that class; its name is empty where there is none.
+/// Returns the key of a claim's or volume's storage class. Its name is empty if there is no class.
 pub fn class_of(object: &Value) -> ObjectKey {
     ObjectKey::new(STORAGE_CLASSES, "", class_name(object).unwrap_or_default())
 }
@@ -132,6 +134,8 @@ pub fn default_class<'a>(classes: impl Iterator<Item = &'a Arc<Object>>) -> Opti
     const ANNOTATIONS: Fields =
         Fields::Only(&[("metadata", Fields::Only(&[("annotations", Fields::All)]))]);
     let defaults = classes.filter(|class| is_default(&class.fields(ANNOTATIONS)));
+    // `min_by_key` keeps the first of equally new classes, whereas `max_by_key` would keep the
+    // last.
     let newest =
         defaults.min_by_key(|class| std::cmp::Reverse(class.metadata().creation_timestamp))?;
     Some(&newest.key().name)
@@ -178,7 +182,7 @@ impl<'a> PersistentVolume<'a> {
         self.spec().capacity().get("storage").unwrap_or_default()
     }
 
-    /// The node of a local volume; `None` for a volume of any other driver.
+    /// The node of a local volume, or `None` for a volume of any other driver.
     pub fn local_node(self) -> Option<&'a str> {
         let source = self.spec().csi();
         source
@@ -198,8 +202,8 @@ impl<'a> PersistentVolume<'a> {
         self.metadata().annotations().get(AWAITS_RESTORE).is_some()
     }
 
-    /// Why no pod may start with the volume now. The text continues a sentence about the volume or
-    /// its claim.
+    /// Explains why no pod may start with the volume right now. The message completes a sentence
+    /// whose subject is the volume or its claim.
     pub fn why_unavailable(self) -> Option<String> {
         if let Some(order) = self.pending_move() {
             return Some(format!("is being moved to node {:?}", order.to));
@@ -208,16 +212,19 @@ impl<'a> PersistentVolume<'a> {
             .then(|| "is empty, and waits for `coracle volume restore` to succeed".to_owned())
     }
 
-    /// Whether `spec.claimRef` means this claim, and not an earlier one of the same name.
+    /// Whether `spec.claimRef` refers to this claim rather than to an earlier one with the same
+    /// name.
     pub fn is_reserved_for(self, claim: PersistentVolumeClaim<'_>) -> bool {
         let reference = self.spec().claim_ref();
         let metadata = claim.metadata();
+        // A reference without a UID, as a user writes it to pre-bind a volume, matches any claim
+        // with that name.
         (reference.namespace(), reference.name()) == (metadata.namespace(), metadata.name())
             && ["", metadata.uid()].contains(&reference.uid())
     }
 
-    /// Why the volume cannot serve a claim, in Kubernetes' words. The claim's selector is left to
-    /// [`offers`].
+    /// Returns Kubernetes' message if the volume cannot serve a claim. The claim's selector is
+    /// checked separately, by [`offers`].
     pub fn mismatch(self, claim: PersistentVolumeClaim<'_>) -> Option<&'static str> {
         let wanted = claim.spec();
         let offered = self.spec();
@@ -266,6 +273,8 @@ impl<'a> PersistentVolume<'a> {
             "kind": "PersistentVolumeClaim", "apiVersion": "v1", "namespace": metadata.namespace(), "name": metadata.name(),
             "uid": metadata.uid(), "resourceVersion": metadata.resource_version(),
         }}});
+        // An existing reference keeps its origin, so a user's pre-binding is not marked as the
+        // controller's.
         if !self.spec().claim_ref().exists() {
             patch["metadata"]["annotations"][BOUND_BY_CONTROLLER] = "yes".into();
         }
@@ -283,13 +292,14 @@ pub fn affinity_to(node: &str) -> Value {
 /// A stored object with its decoded value.
 pub type Decoded = (Arc<Object>, Arc<Value>);
 
-/// Those of the free volumes that can serve a claim, best first: the fewest access modes, then the
-/// smallest.
+/// Returns the free volumes that can serve a claim, best first. Volumes with fewer access modes are
+/// preferred, then smaller ones.
 pub fn offers(
     claim: PersistentVolumeClaim<'_>,
     free: impl Iterator<Item = Decoded>,
 ) -> Vec<Decoded> {
     let selector = match claim.spec().selector() {
+        // Unlike in most specs, an absent selector here matches everything.
         Value::Null => LabelSelector::everything(),
         selector => {
             LabelSelector::from_value(selector).unwrap_or_else(|_| LabelSelector::nothing())
@@ -307,7 +317,8 @@ pub fn offers(
     found
 }
 
-/// The sentence for a pod whose local volume is out of reach. `state` completes "which is".
+/// Returns the message for a pod whose local volume is unreachable. `state` completes the phrase
+/// "which is".
 pub fn away(claim: &str, node: &str, state: &str) -> String {
     format!("the volume of claim {claim:?} is on node {node:?}, which is {state}")
 }

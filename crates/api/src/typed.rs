@@ -1,8 +1,8 @@
 //! Typed, read-only accessors over the JSON of built-in kinds: `Pod(&value).spec().node_name()`.
 //!
-//! An accessor type is a borrowed [`Value`], so it copies and decodes nothing, and it works on the
-//! result of [`crate::Object::fields`]. No accessor fails. An absent field, a null and a value of
-//! the wrong type all read as in Go:
+//! An accessor type just borrows a [`Value`], so it copies and decodes nothing, and it works on the
+//! result of [`crate::Object::fields`]. Accessors never fail. An absent field, a null and a value
+//! of the wrong type all read as they would in Go:
 //!
 //! | field | accessor returns |
 //! | --- | --- |
@@ -12,8 +12,8 @@
 //! | list, map | an empty [`List`], [`StringMap`] or [`ResourceList`] |
 //! | integer or string, label selector, any other | the JSON |
 //!
-//! An accessor has its field's name in snake case. Those of affinities drop
-//! `DuringSchedulingIgnoredDuringExecution`. `typed/types.txt` names the types. A test generates
+//! Each accessor is named after its field, in snake case. Affinity accessors omit
+//! `DuringSchedulingIgnoredDuringExecution`. `typed/types.txt` lists the types. A test generates
 //! `typed/builtin.rs` from the schema table, and fails if that file is outdated.
 
 use std::marker::PhantomData;
@@ -42,7 +42,7 @@ macro_rules! shape {
     ($a:lifetime, $name:ident) => { $name<$a> };
 }
 
-/// The JSON name of a field. The table has it only where it differs from the accessor's name.
+/// The JSON name of a field. The table only spells it out if it differs from the accessor's name.
 #[rustfmt::skip]
 macro_rules! json_name {
     ($field:ident) => { stringify!($field) };
@@ -63,19 +63,19 @@ macro_rules! accessors {
         }
 
         impl<'a> $name<'a> {
-            /// The object's JSON; null if it is absent.
+            /// The object's JSON, or null if it is absent.
             #[inline]
             pub fn json(self) -> &'a Value {
                 self.0
             }
 
-            /// Whether the object is there.
+            /// Whether the object is present.
             #[inline]
             pub fn exists(self) -> bool {
                 self.0.is_object()
             }
 
-            /// The object, if it is there.
+            /// Returns `None` if the object is absent.
             #[inline]
             pub fn present(self) -> Option<Self> {
                 if self.exists() { Some(self) } else { None }
@@ -99,12 +99,12 @@ mod tests;
 pub use builtin::*;
 pub use predicates::{AnyObject, HostPort, PortProtocol, READY, SERVICE_NAME_LABEL};
 
-/// The value of a field such as `minReadySeconds`. A negative number counts as zero.
+/// Converts a field such as `minReadySeconds` to a duration. A negative number counts as zero.
 pub fn seconds(number: i64) -> Duration {
     Duration::from_secs(u64::try_from(number).unwrap_or(0))
 }
 
-/// The result of an accessor. Each implementation accepts any JSON.
+/// A type that an accessor can return. Every implementation accepts any JSON.
 pub trait FromJson<'a> {
     /// Reads a field's value, which is null for an absent field.
     fn from_json(value: &'a Value) -> Self;
@@ -140,7 +140,7 @@ from_json! {
 pub struct List<'a, T>(std::slice::Iter<'a, Value>, PhantomData<T>);
 
 impl<'a, T> List<'a, T> {
-    /// Reads these values as items.
+    /// Creates a list over a slice of values.
     pub fn of(items: &'a [Value]) -> Self {
         Self(items.iter(), PhantomData)
     }
@@ -183,7 +183,7 @@ macro_rules! maps {
         pub struct $name<'a>(pub &'a Value);
 
         impl<'a> $name<'a> {
-            /// The map's JSON; null if it is absent.
+            /// The map's JSON, or null if it is absent.
             pub fn json(self) -> &'a Value {
                 self.0
             }

@@ -42,16 +42,16 @@ pub const SECCOMP_POD_ANNOTATION: &str = "seccomp.security.alpha.kubernetes.io/p
 
 /// The label of the Endpoints and EndpointSlices of a Service without a cluster IP.
 pub const HEADLESS_LABEL: &str = "service.kubernetes.io/headless";
-/// The label of the Endpoints that a controller maintains for a Service. They name no owner.
+/// The label on Endpoints that a controller maintains for a Service. They have no owner reference.
 pub const ENDPOINTS_MANAGED_BY_LABEL: &str = "endpoints.kubernetes.io/managed-by";
 /// The label of Endpoints that are not mirrored into EndpointSlices.
 pub const SKIP_MIRROR_LABEL: &str = "endpointslice.kubernetes.io/skip-mirror";
-/// The annotation of the IngressClass that Ingresses without a class get.
+/// The annotation that marks an IngressClass as the default.
 pub const DEFAULT_INGRESS_CLASS_ANNOTATION: &str = "ingressclass.kubernetes.io/is-default-class";
 
 // Storage.
 
-/// The annotation of the StorageClass that claims without a class get.
+/// The annotation that marks a StorageClass as the default.
 pub const DEFAULT_STORAGE_CLASS_ANNOTATION: &str = "storageclass.kubernetes.io/is-default-class";
 /// The annotation that named a storage class before the field `storageClassName` existed.
 pub const BETA_STORAGE_CLASS_ANNOTATION: &str = "volume.beta.kubernetes.io/storage-class";

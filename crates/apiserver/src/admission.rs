@@ -1,9 +1,8 @@
-//! The admission that users configure: policies and webhooks, first the mutating ones, then the
-//! validating ones.
+//! User-configured admission control: policies and webhooks, mutating first and then validating.
 //!
 //! A verb calls [`mutate`] after defaulting and [`validate`] after the kind's own validation. A
-//! request that no rule can match pays a look into an index and copies nothing. Reviews are not
-//! admitted: the server never stores them.
+//! request that no rule can match costs an index lookup and copies nothing. Reviews skip admission
+//! because the server never stores them.
 
 pub(crate) mod attributes;
 mod authorizer;
@@ -27,21 +26,21 @@ pub(crate) use self::matching::Operation;
 pub(crate) use self::reinvocation::Reinvocation;
 use crate::context::Context;
 
-/// The group of the kinds that configure admission.
+/// The API group of the kinds that configure admission.
 const GROUP: &str = "admissionregistration.k8s.io";
-/// The user under which the control plane writes the objects that every cluster has.
+/// The user that the control plane acts as when it writes the objects that every cluster has.
 pub(crate) const SERVER: &str = "system:apiserver";
-/// How the names begin under which members write join tokens and remove each other.
+/// The prefix of the user names under which members write join tokens and remove each other.
 const MEMBERS: &str = "system:coracle:";
-/// How the keys of the audit annotations with the patches of webhooks begin.
+/// The key prefix of the audit annotations that record webhook patches.
 pub(crate) const PATCH_ANNOTATION: &str = "patch.webhook.admission.k8s.io";
 
-/// A link of the mutating chain. It changes the object with [`Attributes::replace`].
+/// A step of the mutating chain. It changes the object with [`Attributes::replace`].
 type Mutator = fn(&mut Context<'_>, &mut Attributes, &mut Reinvocation) -> Result<(), Status>;
-/// A link of the validating chain.
+/// A step of the validating chain.
 type Validator = fn(&mut Context<'_>, &Attributes) -> Result<(), Status>;
 
-/// The mutating chain, policies before webhooks. A link runs only while its resource has objects.
+/// The mutating chain, policies before webhooks. A step runs only if its resource has objects.
 const MUTATORS: &[(GroupResource, Mutator)] = &[
     (
         resources::MUTATING_ADMISSION_POLICY_BINDINGS,
@@ -50,7 +49,7 @@ const MUTATORS: &[(GroupResource, Mutator)] = &[
     (resources::MUTATING_WEBHOOK_CONFIGURATIONS, webhooks::mutate),
 ];
 
-/// The validating chain, policies before webhooks. A link runs only while its resource has objects.
+/// The validating chain, policies before webhooks. A step runs only if its resource has objects.
 const VALIDATORS: &[(GroupResource, Validator)] = &[
     (
         resources::VALIDATING_ADMISSION_POLICY_BINDINGS,
@@ -62,8 +61,8 @@ const VALIDATORS: &[(GroupResource, Validator)] = &[
     ),
 ];
 
-/// Whether a link has objects and may see the request. Policies see the configurations of webhooks;
-/// webhooks do not.
+/// Whether a step is configured and may see the request. Policies apply to webhook configurations,
+/// but webhooks do not.
 fn is_configured(context: &Context<'_>, resource: &GroupResource) -> bool {
     context.view.count(resource, None) > 0
         && !(context.path.group == GROUP && is_of_webhooks(&resource.resource))
@@ -73,15 +72,16 @@ fn is_of_webhooks(plural: &str) -> bool {
     plural.ends_with("webhookconfigurations")
 }
 
-/// Whether the request passes by all links. An administrator can always mend or delete a broken
-/// configuration, and the bootstrap and the members never depend on a pod.
+/// Whether the request bypasses both chains. This ensures that an administrator can always repair
+/// or delete a broken configuration, and that bootstrapping and members never depend on a pod.
 fn is_exempt(context: &Context<'_>) -> bool {
     let user = &context.request.user;
+    // The name alone grants no exemption: the user must also be in `system:masters`.
     let is_own = (user.name == SERVER || user.name.starts_with(MEMBERS)) && user.is_master();
     is_own || (context.path.group == GROUP && !is_of_webhooks(&context.path.resource))
 }
 
-/// Whether any link may change the objects of this request.
+/// Whether any step may change the objects of this request.
 pub(crate) fn mutates(context: &Context<'_>, operation: Operation) -> bool {
     const SOURCES: Sources = [
         &resources::MUTATING_ADMISSION_POLICIES,
@@ -96,7 +96,7 @@ pub(crate) fn mutates(context: &Context<'_>, operation: Operation) -> bool {
     )
 }
 
-/// Whether any link may refuse this request after validation.
+/// Whether any step may reject this request after validation.
 fn validates(context: &Context<'_>, operation: Operation) -> bool {
     const SOURCES: Sources = [
         &resources::VALIDATING_ADMISSION_POLICIES,
@@ -111,7 +111,7 @@ fn validates(context: &Context<'_>, operation: Operation) -> bool {
     )
 }
 
-/// Whether a link of either chain may see this request.
+/// Whether any step of either chain may see this request.
 pub(crate) fn may_see(context: &Context<'_>, operation: Operation) -> bool {
     mutates(context, operation) || validates(context, operation)
 }
@@ -124,6 +124,8 @@ fn may_match(
 ) -> bool {
     let [_, bindings, webhooks] = sources;
     let view = context.view;
+    // The cheap checks come first, so that a cluster without webhooks or bindings never builds the
+    // index.
     (is_configured(context, bindings) || is_configured(context, webhooks))
         && !is_exempt(context)
         && index
@@ -179,18 +181,20 @@ pub(crate) fn delete(
     run_validators(context, &attributes)
 }
 
-/// Runs every link, and once more if one of them changed the object.
+/// Runs every mutating step, and runs the chain a second time if a step changed the object.
 fn run_mutators(context: &mut Context<'_>, attributes: &mut Attributes) -> Result<(), Status> {
     let mut reinvocation = Reinvocation::default();
     loop {
-        // Kubernetes' own plugins come first: injectors look for the volume of the ServiceAccount
-        // token.
+        // Kubernetes' built-in plugins run first, because sidecar injectors look for the
+        // ServiceAccount token volume.
         if attributes.operation == Operation::Create && context.path.subresource.is_empty() {
             let strategy = context.strategy;
             let before = attributes.object.clone();
             strategy.admit(&mut context.for_strategy(), &mut attributes.object)?;
             if attributes.object != before {
                 strategy.default(&mut attributes.object);
+                // No policy or webhook has run before this point in the first round, so only a
+                // later change calls for reinvocation.
                 if reinvocation.round() > 0 {
                     reinvocation.changed();
                 }
@@ -218,15 +222,15 @@ fn run_validators(context: &mut Context<'_>, attributes: &Attributes) -> Result<
     Ok(())
 }
 
-/// How many bytes of warnings a response has before admission adds no more (Kubernetes' 4 Ki
-/// characters).
+/// The total size of a response's warnings, in bytes, after which admission adds no more.
+/// Kubernetes allows 4,096 characters.
 const WARNINGS_BYTES_MAX: usize = 4096;
-/// How many audit annotations a request has before admission adds no more.
+/// The number of audit annotations on a request after which admission adds no more.
 const ANNOTATIONS_MAX: usize = 256;
-/// How long the value of one is, in bytes.
+/// The maximum length of an audit annotation's value, in bytes.
 const ANNOTATION_BYTES_MAX: usize = 32 << 10;
 
-/// Adds a warning to the response, once, as far as there is room.
+/// Adds a warning to the response unless it is a duplicate, truncating it to the remaining space.
 pub(crate) fn warn(context: &mut Context<'_>, text: &str) {
     let room = WARNINGS_BYTES_MAX.saturating_sub(context.warnings.iter().map(String::len).sum());
     let is_new = !context.warnings.iter().any(|known| known == text);
@@ -236,8 +240,8 @@ pub(crate) fn warn(context: &mut Context<'_>, text: &str) {
     }
 }
 
-/// Adds an annotation to the audit event. The key must be a qualified name, and its first value
-/// stays.
+/// Adds an annotation to the audit event. The key must be a qualified name. If it is already set,
+/// the first value wins.
 pub(crate) fn annotate(context: &mut Context<'_>, key: String, value: &str) {
     let is_new = context.annotations.len() < ANNOTATIONS_MAX
         && !context.annotations.iter().any(|(known, _)| *known == key);

@@ -1,7 +1,7 @@
-//! How objects are written into answers: whole, as Tables, or their metadata alone; in JSON
-//! (indented or not) or YAML.
+//! Writes objects into responses: whole, as Tables or as metadata only, in JSON (optionally
+//! indented) or YAML.
 //!
-//! Stored bytes are spliced, not decoded, wherever the form allows it.
+//! Wherever the format allows, stored bytes are spliced into the response without being decoded.
 
 mod indent;
 pub(crate) mod listing;
@@ -19,11 +19,11 @@ use serde_json::Value;
 use crate::extension::custom::Custom;
 use crate::request::negotiate::{Encoding, Form, Media};
 
-/// From this size on, in stored bytes, a list is written while it is sent.
+/// The size, in stored bytes, from which a list is streamed.
 const LISTING_BYTES: usize = 256 << 10;
 
-/// Whether a list is written while it is sent: a large one whose form needs no second look at the
-/// whole.
+/// Whether to stream a list. It must be large, and compact JSON, because the other formats are
+/// converted from the complete body.
 pub(crate) fn is_written_late(encoding: Encoding, objects: &[Arc<Object>]) -> bool {
     let plain = matches!(encoding.media, Media::Json) && !encoding.pretty;
     plain
@@ -34,7 +34,7 @@ pub(crate) fn is_written_late(encoding: Encoding, objects: &[Arc<Object>]) -> bo
             >= LISTING_BYTES
 }
 
-/// An answer without a body, in the media type that was asked for.
+/// Returns a response without a body, in the requested media type.
 pub(crate) fn head(encoding: Encoding) -> Response {
     Response {
         status: 200,
@@ -43,10 +43,10 @@ pub(crate) fn head(encoding: Encoding) -> Response {
     }
 }
 
-/// How an object is shown in an answer.
+/// How an object is presented in a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Shape {
-    /// As it is.
+    /// As the object itself.
     Object,
     /// As `autoscaling/v1` Scale.
     Scale,
@@ -55,11 +55,11 @@ pub(crate) enum Shape {
 /// The metadata of a list.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ListMeta {
-    /// The revision of the state that is shown.
+    /// The revision at which the list was read.
     pub(crate) revision: Revision,
     /// Where the next page starts.
     pub(crate) continue_token: String,
-    /// How many objects come after this page; zero is left out.
+    /// The number of objects after this page; omitted if zero.
     pub(crate) remaining: usize,
 }
 
@@ -78,23 +78,20 @@ impl ListMeta {
     }
 }
 
-/// Writes objects of one resource in the representation that was asked for.
+/// Writes objects of one resource in the requested representation.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Presenter<'a> {
-    /// The resource.
     pub(crate) resource: &'a Resource,
-    /// The rules of its kind.
     pub(crate) strategy: &'a Rules,
-    /// Its definition, where it is a custom resource.
+    /// The CRD, if this is a custom resource.
     pub(crate) custom: Option<&'a Custom>,
-    /// The representation.
     pub(crate) encoding: Encoding,
-    /// The time, for ages.
+    /// The current time, for computing ages.
     pub(crate) now: Now,
 }
 
 impl Presenter<'_> {
-    /// An answer with one object.
+    /// Builds a response with one object.
     pub(crate) fn object(&self, code: u16, object: &Object) -> Response {
         let mut out = Vec::with_capacity(object.body().len() + 256);
         match self.encoding.form {
@@ -105,7 +102,7 @@ impl Presenter<'_> {
         finish(self.encoding, code, out)
     }
 
-    /// An answer with one object, or with its Scale.
+    /// Builds a response with one object or its Scale.
     pub(crate) fn shaped(&self, code: u16, object: &Object, shape: Shape) -> Response {
         match shape {
             Shape::Object => self.object(code, object),
@@ -113,8 +110,8 @@ impl Presenter<'_> {
         }
     }
 
-    /// Appends a whole object: its stored bytes, except where the resource shows them under other
-    /// names.
+    /// Appends a whole object. The stored bytes are copied unless the resource is a view that
+    /// renames fields.
     pub(crate) fn write_whole(&self, object: &Object, gvk: Option<&Gvk>, out: &mut Vec<u8>) {
         if !self.resource.is_view() {
             return object.write_json(gvk, out);
@@ -124,19 +121,19 @@ impl Presenter<'_> {
         out.extend_from_slice(&ordered(&value));
     }
 
-    /// An answer with the object that a dry run would have stored.
+    /// Builds a response with the object that a dry run would have stored.
     pub(crate) fn unstored(&self, code: u16, value: &Value) -> Response {
         let mut shown = value.clone();
         self.resource.from_stored(&mut shown);
         self.value(code, &shown)
     }
 
-    /// An answer with a value that is made up for it: a Scale.
+    /// Builds a response with a synthesized value, such as a Scale.
     pub(crate) fn value(&self, code: u16, value: &Value) -> Response {
         value_response(self.encoding, code, value)
     }
 
-    /// An answer with a list, as a whole.
+    /// Builds a response with a complete list, without streaming.
     pub(crate) fn list(&self, meta: &ListMeta, objects: &[Arc<Object>]) -> Response {
         let mut out = Vec::with_capacity(4096);
         self.write_list_head(meta, &mut out);
@@ -172,41 +169,42 @@ impl Presenter<'_> {
             && self.encoding.form == Form::Object
             && meta.continue_token.is_empty()
         {
-            // Clients without types read this field, and Kubernetes writes it for custom resources
-            // even when it is empty.
+            // Untyped clients read this field, and Kubernetes writes it for custom resources even
+            // when it is empty.
             out.pop();
             out.extend_from_slice(br#","continue":""}"#);
         }
         out.extend_from_slice(br#","items":["#);
     }
 
-    /// Appends an item of a list.
     pub(crate) fn write_item(&self, object: &Object, out: &mut Vec<u8>) {
         match self.encoding.form {
             Form::Table => self.write_row(object, out),
+            // As in Kubernetes, only the items of custom resources carry `kind` and `apiVersion`.
             Form::Object => self.write_whole(object, self.custom.map(|_| &self.resource.gvk), out),
             Form::Partial => write_partial(object, out),
         }
     }
 }
 
-/// Appends a `PartialObjectMetadata`: the stored bytes of the metadata, nothing decoded.
+/// Appends a `PartialObjectMetadata`, copying the stored metadata without decoding it.
 pub(crate) fn write_partial(object: &Object, out: &mut Vec<u8>) {
     out.extend_from_slice(
         br#"{"kind":"PartialObjectMetadata","apiVersion":"meta.k8s.io/v1","metadata":{"resourceVersion":""#,
     );
     object.revision().write(out);
     out.extend_from_slice(br#"","#);
+    // Skip the stored opening brace: the metadata object was opened above.
     out.extend_from_slice(&object.metadata_json()[1..]);
     out.push(b'}');
 }
 
-/// An answer with any value.
+/// Builds a response with an arbitrary value.
 pub(crate) fn value_response(encoding: Encoding, code: u16, value: &Value) -> Response {
     finish(encoding, code, ordered(value))
 }
 
-/// The value's JSON with `kind`, `apiVersion` and `metadata` first, as people expect them.
+/// Serializes a value with `kind`, `apiVersion` and `metadata` first, where readers expect them.
 fn ordered(value: &Value) -> Vec<u8> {
     let Some(map) = value.as_object() else {
         return value.to_string().into_bytes();
@@ -233,7 +231,7 @@ fn ordered(value: &Value) -> Vec<u8> {
     out
 }
 
-/// An answer of JSON bytes, in the media type that was asked for.
+/// Builds a response from JSON bytes, converting them to the requested media type.
 pub(crate) fn finish(encoding: Encoding, code: u16, json: Vec<u8>) -> Response {
     let body = match encoding.media {
         Media::Json if encoding.pretty => indent::indent(&json),
@@ -247,19 +245,19 @@ pub(crate) fn finish(encoding: Encoding, code: u16, json: Vec<u8>) -> Response {
     }
 }
 
-/// Indents the body of a JSON answer.
+/// Indents the body of a JSON response.
 pub(crate) fn indented(mut response: Response) -> Response {
     response.body = vec![Bytes::from(indent::indent(&response.bytes()))];
     response
 }
 
-/// How many warnings a response has. Each is a header, and Python's client refuses more than 100
-/// headers.
+/// The maximum number of warnings in a response. Each is a header, and Python's client rejects more
+/// than 100 headers.
 pub(crate) const WARNINGS_MAX: usize = 64;
-/// How many bytes they have together. Node.js refuses a head of more than 16 KiB.
+/// The maximum total size of the warnings, in bytes. Node.js rejects more than 16 KiB of headers.
 const WARNINGS_BYTES_MAX: usize = 6 << 10;
 
-/// Adds the warnings that fit. One more warning counts the others.
+/// Adds the warnings that fit. A final warning reports how many were omitted.
 pub(crate) fn add_warnings(response: &mut Response, texts: impl Iterator<Item = String>) {
     let mut room = WARNINGS_BYTES_MAX;
     let mut left_out = 0_usize;
@@ -281,8 +279,8 @@ pub(crate) fn add_warnings(response: &mut Response, texts: impl Iterator<Item = 
     }
 }
 
-/// The value of a `Warning` header: 299 and a quoted string (RFC 9110); what is no visible ASCII is
-/// left out.
+/// Formats a `Warning` header value: code 299 and a quoted string (RFC 9110). Characters other than
+/// printable ASCII are dropped.
 pub(crate) fn warning(text: &str) -> String {
     let mut out = String::from("299 - \"");
     for c in text.chars().filter(|c| c.is_ascii_graphic() || *c == ' ') {

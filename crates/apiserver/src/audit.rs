@@ -1,4 +1,5 @@
-//! Audit policies and events in Kubernetes' format, as values. The driver writes the events.
+//! Audit policies and events in Kubernetes' format. This module builds the events; the driver
+//! writes them.
 //!
 //! Source: `k8s.io/apiserver/pkg/audit` and `audit.k8s.io/v1`.
 
@@ -18,30 +19,29 @@ use crate::request::path::{self, Target};
 use crate::route::resource_attributes;
 pub use policy::{Level, Policy, Stage};
 
-/// The longest user agent that is written down (Kubernetes' `maxUserAgentLength`).
+/// The maximum length of a recorded user agent (Kubernetes' `maxUserAgentLength`).
 const USER_AGENT_MAX: usize = 1024;
-/// An event that is longer loses its bodies, as with Kubernetes' `--audit-log-truncate-enabled`.
+/// The size above which an event loses its request and response bodies, as with Kubernetes'
+/// `--audit-log-truncate-enabled`.
 const EVENT_BYTES_MAX: usize = 1 << 20;
 
-/// The driver's facts about a request's arrival.
+/// Details of a request's arrival, supplied by the driver.
 #[derive(Clone, Debug, Default)]
 pub struct Arrival {
-    /// The `Audit-Id` of the answer.
+    /// The `Audit-Id` header of the response.
     pub id: String,
-    /// The path and the query as they came.
+    /// The path and query, as received.
     pub uri: String,
-    /// The client's address; empty for a request of the same process.
+    /// The client's address; empty for an in-process request.
     pub source: String,
-    /// The time of arrival.
     pub received: Timestamp,
 }
 
 /// The result of a request, or the head of a streamed response.
 #[derive(Clone, Debug)]
 pub enum Answered {
-    /// With this code and, where it is kept, this object.
+    /// A status code and, if it is recorded, the response object.
     Code(u16, Option<Value>),
-    /// With a failure.
     Failed(Status),
 }
 
@@ -54,7 +54,7 @@ pub struct Record {
 }
 
 impl Record {
-    /// The record of a request, unless the policy wants none.
+    /// Starts the record of a request. Returns `None` if the policy does not audit it.
     pub fn begin(policy: &Policy, request: &Request, arrival: &Arrival) -> Option<Self> {
         let target = path::parse(&request.path);
         let verb = verb_of(request, &target);
@@ -104,7 +104,7 @@ impl Record {
         })
     }
 
-    /// Whether answers that are objects are to be kept.
+    /// Whether the response object should be recorded.
     pub fn keeps_answers(&self) -> bool {
         self.recorded.level >= Level::RequestResponse && self.event.contains_key("objectRef")
     }
@@ -167,7 +167,8 @@ impl Record {
         }
         let all = self.event.entry("annotations").or_insert_with(|| json!({}));
         for (name, text) in annotations {
-            // A patch shows parts of the object.
+            // A patch reveals parts of the object, so it is recorded only at levels that record the
+            // object.
             if self.recorded.level >= Level::Request
                 || !name.starts_with(crate::admission::PATCH_ANNOTATION)
             {
@@ -176,13 +177,14 @@ impl Record {
         }
     }
 
-    /// The line of a stage, if the policy wants it.
+    /// Returns the log line for a stage, or `None` if the policy omits the stage.
     pub fn line(
         &mut self,
         stage: Stage,
         answered: Option<Answered>,
         now: Timestamp,
     ) -> Option<String> {
+        // The result is stored even if this stage is omitted, because a later stage may need it.
         if let Some(answered) = answered {
             let (status, object) = match answered {
                 Answered::Code(code, object) => (json!({ "metadata": {}, "code": code }), object),
@@ -217,7 +219,7 @@ impl Record {
         Some(line)
     }
 
-    /// An object as it is written down.
+    /// Prepares an object for the log, removing its managed fields if the policy says so.
     fn kept(&self, mut object: Value) -> Value {
         if self.recorded.omits_managed_fields {
             omit_managed_fields(&mut object);
@@ -226,7 +228,7 @@ impl Record {
     }
 }
 
-/// An object's, or those of a list's or table's objects.
+/// Removes `managedFields` from an object, or from every object in a list or Table.
 fn omit_managed_fields(object: &mut Value) {
     if let Some(metadata) = object.get_mut("metadata").and_then(Value::as_object_mut) {
         metadata.remove("managedFields");
@@ -279,7 +281,8 @@ fn decide(access: Access<'_>, request: &Request) -> Decision {
     }
 }
 
-/// The body as a value, from any format. `None` for an unreadable body, which the response reports.
+/// Decodes the request body from any supported format. Returns `None` if it is malformed; the
+/// response reports that error.
 fn body(request: &Request) -> Option<Value> {
     let bytes = match &request.body {
         Body::Empty => return None,
@@ -297,7 +300,7 @@ fn body(request: &Request) -> Option<Value> {
     }
 }
 
-/// A user without the empty fields, as Go writes it.
+/// Serializes a user without its empty fields, as Go does.
 fn user(user: &UserInfo) -> Value {
     let mut value = user.to_value();
     if let Some(fields) = value.as_object_mut() {
@@ -306,7 +309,7 @@ fn user(user: &UserInfo) -> Value {
     value
 }
 
-/// A failure without its unbounded fields.
+/// Reduces a failure to the fields that `responseStatus` records.
 fn response_status(status: &Status) -> Value {
     let whole: Value = serde_json::from_slice(&status.to_json()).unwrap_or_default();
     let mut kept = Map::from_iter([("metadata".to_owned(), json!({}))]);

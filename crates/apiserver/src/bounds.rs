@@ -1,7 +1,8 @@
-//! Bounds on objects that Kubernetes does not have.
+//! Size limits on objects, beyond those that Kubernetes has.
 //!
 //! Controllers and the scheduler share a thread with consensus, and every member keeps every object
-//! in memory. So one costly object stops the cluster, where in Kubernetes it slows one component.
+//! in memory. One expensive object could therefore stall the whole cluster, whereas in Kubernetes
+//! it would slow down one component.
 
 use coracle_api::Status;
 use coracle_api::json::{items, text};
@@ -11,8 +12,8 @@ use serde_json::Value;
 use crate::context::Context;
 use crate::error;
 
-/// Paths of lists and maps, each with the most entries that it may have. A path through a list
-/// counts the entries of all its items.
+/// Paths of lists and maps, each with its maximum number of entries. A path through a list counts
+/// the entries of all the list's items.
 type Bounds = &'static [(&'static str, usize)];
 
 const METADATA: Bounds = &[
@@ -73,13 +74,13 @@ const INGRESS: Bounds = &[
     ("rules.http.paths", 5_000),
     ("tls", 1_000),
 ];
-/// The bytes of all CEL expressions of one claim. Validation compiles each of them.
+/// The maximum total size of a claim's CEL expressions, in bytes. Validation compiles each of them.
 const SELECTOR_BYTES_MAX: usize = 32 << 10;
 
-/// Refuses an object with too many entries in a list (422).
+/// Rejects an object with 422 if one of its lists has too many entries.
 ///
-/// It runs before validation, parts of which are quadratic. An update may keep the entries that
-/// `old` has.
+/// This runs before validation, parts of which take quadratic time. An update may keep as many
+/// entries as `old` has.
 pub(crate) fn admit(
     context: &Context<'_>,
     object: &Value,
@@ -139,7 +140,7 @@ pub(crate) fn admit(
     Ok(())
 }
 
-/// The value at a path that leads through no list.
+/// Returns the value at a path that passes through no list.
 fn at<'a>(object: &'a Value, path: &[&str]) -> &'a Value {
     path.iter()
         .fold(object, |value, part| coracle_api::json::at(value, part))
@@ -182,6 +183,7 @@ fn count<'a>(value: &Value, mut fields: impl Iterator<Item = &'a str> + Clone) -
     match (value, fields.next()) {
         (Value::Array(items), None) => items.len(),
         (Value::Object(map), None) => map.len(),
+        // A list does not consume a path segment: the same path applies to each item.
         (Value::Array(items), Some(_)) => items.iter().map(|item| count(item, all.clone())).sum(),
         (Value::Object(_), Some(field)) => count(coracle_api::json::member(value, field), fields),
         _ => 0,

@@ -1,4 +1,4 @@
-//! The input of every verb.
+//! The context that every verb receives.
 
 use std::sync::Arc;
 
@@ -22,40 +22,31 @@ use crate::request::negotiate::Encoding;
 /// The audit annotations of a request, by key.
 pub(crate) type Annotations = Vec<(std::borrow::Cow<'static, str>, String)>;
 
-/// A request on a resource, authorized, with everything that its verb may look at.
+/// An authorized request for a resource, with everything that its verb may need.
 #[derive(Debug)]
 pub(crate) struct Context<'a> {
-    /// The server's settings.
     pub(crate) options: &'a ServerOptions,
-    /// The served resources.
     pub(crate) registry: &'a Registry,
-    /// The request.
     pub(crate) request: &'a Request,
-    /// The state.
     pub(crate) view: &'a View,
     /// The time of each node's last heartbeat.
     pub(crate) heartbeats: &'a Heartbeats,
-    /// The time.
     pub(crate) now: Now,
-    /// For uids, generated names and timeouts.
+    /// Randomness for uids, generated names and timeouts.
     pub(crate) rng: &'a mut Rng,
-    /// Texts for `Warning` headers.
+    /// Messages for `Warning` headers.
     pub(crate) warnings: &'a mut Vec<String>,
-    /// The audit annotations, by name.
     pub(crate) annotations: &'a mut Annotations,
-    /// The calls of webhooks.
+    /// The request's webhook calls and their replies.
     pub(crate) calls: &'a mut Calls,
-    /// The resource.
     pub(crate) resource: &'a Resource,
-    /// The rules of its kind.
     pub(crate) strategy: &'a Arc<Rules>,
-    /// Its definition, where it is a custom resource.
+    /// The CRD, if this is a custom resource.
     pub(crate) custom: Option<&'a Custom>,
-    /// The parts of the path.
     pub(crate) path: &'a ResourcePath,
-    /// How the answer is written.
+    /// How the response is encoded.
     pub(crate) encoding: Encoding,
-    /// Whether waiting for a later revision was tried and did not help.
+    /// Whether the request has already waited in vain for a later revision.
     pub(crate) waited: bool,
 }
 
@@ -65,7 +56,7 @@ impl<'a> Context<'a> {
         self.key_of(&self.path.name)
     }
 
-    /// The key of an object of this name in the path's namespace.
+    /// Returns the key of the object with this name in the path's namespace.
     pub(crate) fn key_of(&self, name: &str) -> ObjectKey {
         ObjectKey::new(
             self.resource.group_resource.clone(),
@@ -74,22 +65,22 @@ impl<'a> Context<'a> {
         )
     }
 
-    /// The object of a key, in the version of the request.
+    /// Looks up an object and converts it to the version of the request.
     pub(crate) fn object(&mut self, key: &ObjectKey) -> Result<Option<Arc<Object>>, Status> {
         let mut found = self.view.object(key).cloned();
         self.present(found.as_mut_slice())?;
         Ok(found)
     }
 
-    /// Turns stored objects into the version of the request. Only custom objects change.
+    /// Converts stored objects to the version of the request. Only custom objects change.
     pub(crate) fn present(&mut self, objects: &mut [Arc<Object>]) -> Result<(), Status> {
         self.custom.map_or(Ok(()), |custom| {
             custom.present(self.calls, &mut Vec::from_iter(objects))
         })
     }
 
-    /// The schema table that has the type of a resource: each version of a custom resource has its
-    /// own.
+    /// Returns the schema table that contains a resource's type. Each version of a custom resource
+    /// has its own.
     pub(crate) fn schema_of(&self, resource: &Resource) -> Arc<Schema> {
         let custom = Custom::of(self.registry, resource);
         Arc::clone(
@@ -99,7 +90,6 @@ impl<'a> Context<'a> {
         )
     }
 
-    /// The context for a strategy.
     pub(crate) fn for_strategy(&mut self) -> StrategyContext<'_> {
         StrategyContext {
             view: self.view,
@@ -125,7 +115,6 @@ impl<'a> Context<'a> {
         }
     }
 
-    /// The presenter of this resource's answers.
     pub(crate) fn presenter(&self) -> Presenter<'a> {
         Presenter {
             resource: self.resource,
@@ -136,14 +125,15 @@ impl<'a> Context<'a> {
         }
     }
 
-    /// Whether the user has one of these verbs on a subresource of the request's object by a role
-    /// for the whole cluster.
+    /// Whether a cluster-wide role grants the user one of these verbs on a subresource of the
+    /// request's object.
     ///
-    /// A RoleBinding does not count: it can grant every verb in its namespace, and on the Namespace
-    /// itself.
+    /// A RoleBinding does not count, because it can grant every verb in its namespace and on the
+    /// Namespace itself.
     pub(crate) fn may_cluster_wide(&self, verbs: &[&str], subresource: &str) -> bool {
         let of = &self.resource.group_resource;
         let name = self.path.name.as_str();
+        // The namespace is left empty, so that only ClusterRoleBindings apply.
         let asked = ResourceAttributes {
             group: &of.group,
             resource: &of.resource,
@@ -158,7 +148,7 @@ impl<'a> Context<'a> {
         questions.any(|question| access.decide(&self.request.user, &question).allowed)
     }
 
-    /// Whether the resource is this one of the core group.
+    /// Whether the request is for the core group's resource with this plural name.
     pub(crate) fn is_core(&self, plural: &str) -> bool {
         self.resource.group_resource.group.is_empty()
             && self.resource.group_resource.resource == plural
@@ -181,7 +171,7 @@ pub(crate) struct Run<'a> {
     pub(crate) waited: bool,
 }
 
-/// The route of a resource request, kept to build its answer once its transaction is applied.
+/// The route of a resource request, kept to build the response once the transaction is applied.
 #[derive(Clone, Debug)]
 pub(crate) struct Routed {
     pub(crate) registry: Registry,
@@ -192,7 +182,6 @@ pub(crate) struct Routed {
 }
 
 impl Routed {
-    /// The resource.
     pub(crate) fn resource(&self) -> &Resource {
         let ResourcePath {
             group,
@@ -206,7 +195,6 @@ impl Routed {
             .expect("the path led to it before")
     }
 
-    /// The presenter of its answer.
     pub(crate) fn presenter(&self, now: Now) -> Presenter<'_> {
         Presenter {
             resource: self.resource(),
@@ -217,7 +205,7 @@ impl Routed {
         }
     }
 
-    /// The context of its verb in one run.
+    /// Builds the verb's context for one run.
     pub(crate) fn context<'a>(&'a self, run: &'a mut Run<'_>) -> Context<'a> {
         Context {
             options: run.options,

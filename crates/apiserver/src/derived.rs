@@ -17,8 +17,8 @@ use serde_json::json;
 use crate::context::Context;
 use crate::extension::aggregator::local;
 
-/// The derived objects of the request's resource. A stored object of the same name takes the place
-/// of one.
+/// Returns the derived objects of the request's resource. A stored object with the same name takes
+/// precedence.
 pub(crate) fn objects(context: &Context<'_>, view: &View) -> Vec<Arc<Object>> {
     if context.resource.group_resource == API_SERVICES {
         return local::entries(context.view);
@@ -26,6 +26,8 @@ pub(crate) fn objects(context: &Context<'_>, view: &View) -> Vec<Arc<Object>> {
     if context.resource.group_resource != IP_ADDRESSES {
         return Vec::new();
     }
+    // Each allocated cluster IP appears as an IPAddress. Its uid and revision come from the
+    // Service, so they are the same on every read.
     let address = |(number, service): (u64, ObjectKey)| {
         let name = Ipv4Addr::from(u32::try_from(number).ok()?).to_string();
         let key = ObjectKey::new(IP_ADDRESSES, "", &name);

@@ -1,5 +1,4 @@
-//! Discovery: which groups, versions and resources there are, in the aggregated form and in the
-//! older one.
+//! Discovery of API groups, versions and resources, in both the aggregated and the legacy format.
 
 mod aggregated;
 mod legacy;
@@ -14,7 +13,7 @@ use crate::request::negotiate::{Encoding, clauses, not_acceptable, pretty};
 /// The content type of the aggregated form.
 const AGGREGATED: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
 
-/// Answers a discovery path; 404 for any other.
+/// Serves a discovery path, or returns 404 for any other path.
 pub(crate) fn answer(
     options: &ServerOptions,
     registry: &Registry,
@@ -69,7 +68,7 @@ fn check_accept(request: &Request) -> Result<(), Status> {
     Err(not_acceptable())
 }
 
-/// Whether the first clause that can be honoured asks for the aggregated form.
+/// Whether the first supported clause of the `Accept` header asks for the aggregated format.
 fn wants_aggregated(request: &Request) -> bool {
     let accept = request.accept.as_deref().unwrap_or_default();
     for clause in clauses(accept) {

@@ -1,4 +1,4 @@
-//! Every refusal as a `Status`: in Kubernetes' words, also for the store's refusals.
+//! Builds a `Status` in Kubernetes' wording for every rejection, including those of the store.
 
 use coracle_api::resources::{CUSTOM_RESOURCE_DEFINITIONS, POD_DISRUPTION_BUDGETS};
 use coracle_api::{Cause, GroupResource, ObjectKey, Reason, Resource, Status, StatusDetails};
@@ -14,7 +14,7 @@ pub(crate) fn invalid(resource: &Resource, name: &str, causes: Vec<Cause>) -> St
     )
 }
 
-/// 409: a stated uid is not the object's.
+/// 409: the uid in a precondition does not match the object's.
 pub(crate) fn uid_mismatch(key: &ObjectKey, asked: &str, have: &str) -> Status {
     let resource = &key.resource;
     let path = if resource.group.is_empty() {
@@ -22,7 +22,8 @@ pub(crate) fn uid_mismatch(key: &ObjectKey, asked: &str, have: &str) -> Status {
     } else {
         format!("{}/{}", resource.group, resource.resource)
     };
-    // Kubernetes' own kinds lie under their plural alone, in every group.
+    // The message imitates an etcd key. Kubernetes stores built-in kinds under their plural alone,
+    // whatever their group.
     let path = if is_builtin(resource) {
         resource.resource.to_string()
     } else {
@@ -65,7 +66,7 @@ pub(crate) fn namespace_terminating(
     status
 }
 
-/// 504: the revision lies in the future.
+/// 504: the requested revision is in the future.
 pub(crate) fn too_large(asked: u64, current: u64) -> Status {
     let message = format!("Timeout: Too large resource version: {asked}, current: {current}");
     let cause = Cause {
@@ -86,7 +87,7 @@ pub(crate) fn expired(error: &coracle_store::Expired) -> Status {
     Status::failure(410, Some(Reason::Expired), error.to_string())
 }
 
-/// A `Status` that names an unsupported feature.
+/// 501: the feature is not supported.
 pub(crate) fn not_here(what: &str) -> Status {
     Status::failure(
         501,
@@ -95,13 +96,15 @@ pub(crate) fn not_here(what: &str) -> Status {
     )
 }
 
-/// The `Status` for a refusal of the store, once running the request again has not helped or cannot
+/// Converts a rejection by the store to a `Status`, once retrying the request has failed or cannot
 /// help.
 pub(crate) fn refused(resource: &Resource, key: &ObjectKey, refused: Refused) -> Status {
     let group_resource = &resource.published();
     match refused {
         Refused::Exists(_) => Status::already_exists(group_resource, &key.name),
         Refused::Gone(gone) => Status::not_found(&gone.resource, &gone.name),
+        // An eviction also writes the pod's disruption budget. A conflict there is reported as 429,
+        // so that the client retries.
         Refused::Modified(budget)
             if budget.resource == POD_DISRUPTION_BUDGETS && budget != *key =>
         {
@@ -139,7 +142,7 @@ pub(crate) fn budget_busy(budget: &str) -> Status {
     budget_violation(budget, "is still being processed by the server.", 1)
 }
 
-/// 429: a disruption budget refuses an eviction.
+/// 429: a disruption budget does not allow an eviction.
 pub(crate) fn budget_violation(budget: &str, why: &str, retry_after_seconds: i32) -> Status {
     let cause = Cause {
         reason: "DisruptionBudget".into(),
@@ -158,7 +161,7 @@ pub(crate) fn budget_violation(budget: &str, why: &str, retry_after_seconds: i32
     })
 }
 
-/// 403: the definition is being deleted.
+/// 403: the CRD is being deleted.
 pub(crate) fn definition_terminating(resource: &GroupResource, name: &str) -> Status {
     Status::forbidden(
         resource,

@@ -10,11 +10,11 @@ use crate::options::ServerOptions;
 use crate::request::negotiate::{Encoding, pretty};
 use crate::request::options::flag;
 
-/// The checks that a server which answers has passed: it answers out of its state, and has read
-/// that.
+/// The health checks. They always pass, because a server that can respond has already loaded its
+/// state.
 const CHECKS: [&str; 2] = ["ping", "state"];
 
-/// Answers one of these paths; `None` for any other.
+/// Serves one of these paths. Returns `None` for any other path.
 pub(crate) fn answer(
     options: &ServerOptions,
     registry: &Registry,
@@ -46,7 +46,7 @@ pub(crate) fn answer(
     })
 }
 
-/// The endpoint and the check that a path names; an empty check is all of them.
+/// Splits a path into its endpoint and check. An empty check stands for all checks.
 fn check_of(path: &str) -> Option<(&'static str, &str)> {
     ["/healthz", "/livez", "/readyz"]
         .into_iter()
@@ -117,7 +117,7 @@ fn version(options: &ServerOptions) -> Value {
     })
 }
 
-/// The architecture in Go's spelling, which clients compare.
+/// Returns the architecture in Go's spelling, which clients expect.
 fn arch() -> &'static str {
     match std::env::consts::ARCH {
         "x86_64" => "amd64",

@@ -1,13 +1,14 @@
-//! REST semantics: a request is a machine over a `View` that ends in a response, a transaction, a
-//! watch or a tunnel.
+//! The REST semantics of the API server. Each request is a state machine over a `View` that ends in
+//! a response, a transaction, a watch or a tunnel.
 //!
-//! This crate opens no socket and never waits. It returns its IO needs as plain data in [`Next`],
-//! and the driver resumes the machine with the result.
+//! This crate opens no sockets and never blocks. It describes the I/O that it needs as plain data
+//! in [`Next`], and the driver resumes the machine with the result.
 //!
-//! A driver makes a [`RequestMachine`] for each request and calls [`RequestMachine::advance`] until
-//! it answers, watches or tunnels. The store applies a proposed transaction, and the machine
-//! continues from a view that has it. A [`Watcher`] is polled with the current view whenever
-//! [`Watcher::last_change`] has moved, or the time it named has come.
+//! A driver creates a [`RequestMachine`] for each request and calls [`RequestMachine::advance`]
+//! until it yields a response, a watch or a tunnel. When the machine proposes a transaction, the
+//! store applies it and the machine continues with a view that includes it. The driver polls a
+//! [`Watcher`] with the current view whenever [`Watcher::last_change`] advances or the watcher's
+//! deadline passes.
 
 mod admission;
 mod answer;

@@ -1,8 +1,8 @@
-//! A request as a machine: it runs a verb over a view, proposes the verb's transaction, and answers
-//! when the store has applied or refused it.
+//! The state machine of a request. It runs a verb against a view, proposes the verb's transaction,
+//! and responds once the store has applied or rejected it.
 //!
-//! The verbs do not handle conflicts. After a conflict the machine runs the whole request again on
-//! the new view. That run succeeds or finds the real refusal.
+//! Verbs do not handle conflicts. After a conflict, the machine reruns the whole request against
+//! the new view. That run either succeeds or finds the real reason for the rejection.
 
 mod collection;
 mod retries;
@@ -30,8 +30,8 @@ use crate::tunnel::TunnelSpec;
 use crate::watcher::Watcher;
 use crate::{answer, error, route};
 
-/// How long after its first wait a request may begin another. Kubernetes waits about as long for
-/// the ServiceAccount `default`.
+/// How long after its first wait a request may still start another. Kubernetes waits about as long
+/// for the `default` ServiceAccount.
 const WAITING_MAX: Duration = Duration::from_secs(2);
 
 /// The input that resumes a machine.
@@ -41,8 +41,8 @@ pub enum Resume {
     Start,
     /// The outcome of the transaction of [`Next::Propose`]. The view includes it.
     Completed(Result<Applied, Refused>),
-    /// The proposal has no known outcome, as without a leader or after a timeout. The client gets
-    /// this status.
+    /// The outcome of the proposal is unknown, for example because there is no leader or it timed
+    /// out. The client receives this status.
     Failed(Status),
     /// The outcomes of the transactions of [`Next::ProposeAll`], in order. The view includes them.
     CompletedAll(Vec<Proposed>),
@@ -52,37 +52,37 @@ pub enum Resume {
     NotReached,
     /// The result of a callout.
     Called(Result<serde_json::Value, Status>),
-    /// The result of each call of [`Callout::Webhooks`], in their order.
+    /// The result of each call in [`Callout::Webhooks`], in order.
     Answered(Vec<WebhookOutcome>),
 }
 
 /// The outcome of one of several transactions.
 #[derive(Debug)]
 pub enum Proposed {
-    /// The store applied or refused the transaction.
+    /// The store applied or rejected the transaction.
     Completed(Result<Applied, Refused>),
-    /// The transaction has no known outcome. The client gets this status.
+    /// The outcome of the transaction is unknown. The client receives this status.
     Failed(Status),
 }
 
-/// The driver's next step. The machine is over after `Respond`, `List`, `Watch` and `Tunnel`.
+/// The driver's next step. `Respond`, `List`, `Watch` and `Tunnel` are final.
 #[derive(Debug)]
 pub enum Next {
     /// Send this response.
     Respond(Response),
-    /// Answer with a large list, whose pieces are written as they are taken.
+    /// Stream a large list. Each chunk is serialized when the driver takes it.
     List(Box<Listing>),
-    /// Propose, and resume with [`Resume::Completed`] or [`Resume::Failed`].
+    /// Propose this transaction, and resume with [`Resume::Completed`] or [`Resume::Failed`].
     Propose(Transaction),
-    /// Propose each of these for itself, never as one, and resume with [`Resume::CompletedAll`]
-    /// when all have an outcome.
+    /// Propose these transactions separately, never as one, and resume with
+    /// [`Resume::CompletedAll`] when all have an outcome.
     ProposeAll(Vec<Transaction>),
     /// Carry out the callout. Resume with [`Resume::Called`], or with [`Resume::Answered`] after
     /// webhooks.
     Call(Callout),
     /// Stream a watch.
     Watch(Box<Watcher>),
-    /// Join the client to a byte stream.
+    /// Connect the client to a byte stream.
     Tunnel(TunnelSpec),
     /// Wait until the view is at this revision.
     WaitFor(Revision),
@@ -97,7 +97,7 @@ pub struct RequestMachine {
     rng: Rng,
     stage: Stage,
     retries: Retries,
-    /// When it first waited for a later view.
+    /// When the request first waited for a later view.
     waiting_since: Option<Instant>,
     warnings: Vec<String>,
     /// A warning for the response, regardless of the outcome.
@@ -108,19 +108,19 @@ pub struct RequestMachine {
 
 #[derive(Debug)]
 enum Stage {
-    /// Nothing is under way.
+    /// The request has not started.
     Idle,
-    /// It waits for a later view.
+    /// The request is waiting for a later view.
     Waiting,
-    /// A transaction is under way.
+    /// A transaction is in flight.
     Proposed(Box<Pending>),
-    /// A callout is under way.
+    /// A callout is in flight.
     Asked(Box<Asked>),
     /// Webhooks are being called.
     Calling(Box<Replay>),
-    /// A round of a collection's deletions is under way.
+    /// A round of a collection's deletions is in flight.
     Deleting(Box<Collection>),
-    /// It has answered.
+    /// The request is finished.
     Over,
 }
 
@@ -135,7 +135,7 @@ struct Replay {
     collection: Option<Box<Collection>>,
 }
 
-/// The state needed to answer once a transaction has its outcome.
+/// The state needed to respond once the outcome of a transaction is known.
 #[derive(Debug)]
 struct Pending {
     key: ObjectKey,
@@ -145,7 +145,7 @@ struct Pending {
 }
 
 impl RequestMachine {
-    /// A machine for a request; `rng` gives uids and generated names.
+    /// Creates the machine for a request. `rng` is the source of uids and generated names.
     pub fn new(options: Arc<ServerOptions>, request: Request, rng: Rng) -> Self {
         let heartbeats = Heartbeats::default();
         Self {
@@ -163,7 +163,7 @@ impl RequestMachine {
         }
     }
 
-    /// The answer carries this text in a `Warning` header, regardless of the outcome.
+    /// Adds a `Warning` header with this message to the response, whatever the outcome.
     pub fn warn(&mut self, text: String) {
         self.notice = Some(text);
     }
@@ -175,12 +175,12 @@ impl RequestMachine {
         self
     }
 
-    /// Runs until the request needs the driver or is over.
+    /// Runs until the request needs the driver or is finished.
     ///
     /// # Panics
     ///
-    /// When it is resumed after its end, or with something that it did not ask for: that is a
-    /// defect of the driver.
+    /// Panics if the machine is resumed after it has finished, or with an input that it did not ask
+    /// for. Both are bugs in the driver.
     pub fn advance(&mut self, view: &View, now: Now, resume: Resume) -> Next {
         match (std::mem::replace(&mut self.stage, Stage::Over), resume) {
             (Stage::Idle, Resume::Start) => {
@@ -208,6 +208,8 @@ impl RequestMachine {
             }
             (Stage::Calling(replay), Resume::Answered(outcomes)) => {
                 self.calls.answered(outcomes);
+                // Replay with the saved view and time rather than the current ones, so that the
+                // verb makes the same calls again.
                 match replay.collection {
                     Some(collection) => self.delete(&replay.view, replay.now, collection),
                     None => self.run(&replay.view, replay.now, replay.waited),
@@ -243,11 +245,14 @@ impl RequestMachine {
     }
 
     fn run(&mut self, view: &View, now: Now, waited: bool) -> Next {
+        // A request may run several times. Only the warnings and annotations of the last run count.
         self.warnings.clear();
         self.annotations.clear();
         let rng = self.rng.clone();
         let outcome = route::run(&mut self.inputs(view, &view.registry(), now, waited));
         if self.calls.is_waiting() {
+            // Rewind the generator, so that the replay produces the same uid and name that the
+            // webhook saw.
             self.rng = rng;
             return self.call(Replay {
                 view: view.clone(),
@@ -370,6 +375,8 @@ impl RequestMachine {
                 object,
                 shape,
             } => {
+                // The object was converted before the write, so it does not have its new revision
+                // yet.
                 let revision = applied
                     .objects
                     .iter()
@@ -387,7 +394,7 @@ impl RequestMachine {
     }
 
     fn refused(&mut self, view: &View, now: Now, pending: Pending, refused: Refused) -> Next {
-        // If another writer took the value, the next run sees that and gives a precise refusal.
+        // If another writer took the value, the next run sees that and gives a precise reason.
         if self
             .retries
             .allow(now.mono, &pending.key, pending.generated_name, &refused)
@@ -406,7 +413,7 @@ impl RequestMachine {
         self.respond(Response::from(status))
     }
 
-    /// Proposes the next round of a collection's deletions, or answers when there is none.
+    /// Proposes the next round of a collection's deletions, or responds if none are left.
     fn delete(&mut self, view: &View, now: Now, mut collection: Box<Collection>) -> Next {
         let next = collection.next(&mut self.inputs(view, &view.registry(), now, false));
         match next {
@@ -429,7 +436,7 @@ impl RequestMachine {
         Next::Respond(self.finished(response))
     }
 
-    /// The last touches that every answer gets.
+    /// Logs a response and adds the headers and audit annotations that every response gets.
     fn finished(&mut self, mut response: Response) -> Response {
         let failed = !response.is_success();
         if response.status == 500 {
@@ -441,6 +448,7 @@ impl RequestMachine {
         } else {
             tracing::debug!(method = ?self.request.method, path = self.request.path, status = response.status, "answered");
         }
+        // A `Status` is serialized without content negotiation, so it is indented here.
         if failed && crate::request::negotiate::pretty(&self.request) && is_json(&response) {
             response = answer::indented(response);
         }

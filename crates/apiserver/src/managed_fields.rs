@@ -14,17 +14,17 @@ use crate::context::Context;
 use crate::request::decode;
 use crate::request::options::WriteOptions;
 
-/// How a write came about.
+/// The kind of request behind a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Change {
     /// A create, update or patch: the writer owns the fields that it changes.
     Update,
-    /// A server-side apply, which has worked out the managers itself.
+    /// A server-side apply, which has already computed the field managers.
     Apply,
 }
 
 impl Change {
-    /// Fills in the defaults of an object that this change has made.
+    /// Applies defaults to the object that this change produced.
     pub(crate) fn default(self, rules: &coracle_kinds::rules::Rules, object: &mut Value) {
         if matches!(self, Self::Apply) {
             rules.default_applied(object);
@@ -57,7 +57,7 @@ pub(crate) fn track(
     };
     let schema = context.registry.schema();
     if resource.is_view() {
-        // The record is of the fields as the client names them.
+        // Managed fields use the field names that the client sees, not the stored ones.
         let mut shown = before.cloned();
         if let Some(before) = &mut shown {
             resource.from_stored(before);
@@ -82,7 +82,8 @@ pub(crate) fn track(
             &update,
             &mut converter,
         );
-        // As in Kubernetes, a broken conversion webhook fails no update for the sake of the record.
+        // As in Kubernetes, a broken conversion webhook must not fail an update just for the sake
+        // of managed fields. Only a pending call is propagated.
         let outcome = converter.outcome;
         if context.calls.is_waiting() {
             return outcome;
@@ -94,8 +95,8 @@ pub(crate) fn track(
     Ok(())
 }
 
-/// Entries of `/scale` have no time: Kubernetes loses it on the way between the Scale and its
-/// object.
+/// Removes the time from `/scale` entries. Kubernetes loses it when converting between a Scale and
+/// its object.
 pub(crate) fn forget_times(value: &mut Value) {
     let Some(entries) = value
         .pointer_mut("/metadata/managedFields")
@@ -113,12 +114,12 @@ pub(crate) fn forget_times(value: &mut Value) {
     }
 }
 
-/// Converts objects for the record of managed fields. It converts autoscalers, and custom kinds
-/// with a webhook.
+/// Converts objects between versions for tracking managed fields. It handles autoscalers, and
+/// custom kinds with a conversion webhook.
 pub(crate) struct Converter<'a, 'b> {
     context: &'a mut Context<'b>,
-    /// The first failure, or the wait for the webhook. No call follows it, so each run makes its
-    /// calls in the same order.
+    /// The first failure, or the error of a pending webhook call. No further calls are made after
+    /// it, so every run makes its calls in the same order.
     pub(crate) outcome: Result<(), Status>,
 }
 
@@ -196,8 +197,8 @@ impl Versions for Converter<'_, '_> {
     }
 }
 
-/// Prepares the body of a review or a TokenRequest, which the server answers and never stores:
-/// drops its status, and records its fields.
+/// Prepares the body of a review or TokenRequest, which the server never stores, by dropping its
+/// status and recording its managed fields.
 pub(crate) fn track_unstored(
     registry: &Registry,
     gvk: &Gvk,

@@ -14,39 +14,37 @@ use crate::discovery::openapi::OpenApi;
 pub struct ServerOptions {
     /// `gitVersion` of `/version`: semver, as in `v1.36.0+coracle.0.1.0`.
     pub git_version: String,
-    /// The ranges of addresses and ports.
+    /// The address and port ranges to allocate from.
     pub ranges: Ranges,
-    /// The parts that the cluster has.
+    /// The components that the cluster runs.
     pub components: Components,
     /// The issuer of ServiceAccount tokens. A token for the API server also has it as its audience.
     pub issuer: String,
     /// The largest request body in bytes.
     pub max_body: usize,
-    /// The size of all objects of a namespace from which the server refuses new ones. A small store
-    /// lowers it ([`crate::store_quota`]).
+    /// The total size of a namespace's objects at which the server rejects new ones. A small store
+    /// lowers this limit ([`crate::store_quota`]).
     pub max_namespace_bytes: usize,
-    /// The bytes of memory that this member has, if the driver measures them. Members may differ in
-    /// it.
+    /// This member's memory in bytes, if the driver measures it. It may differ between members.
     pub memory: Option<u64>,
     /// The cluster CA's certificate, PEM: the content of `kube-root-ca.crt`.
     pub ca_certificate: String,
     /// The driver's X.509 parser. Without one, the server checks only the PEM framing in a
     /// CertificateSigningRequest.
     pub x509: Option<X509Parser>,
-    /// The authority that signs the front proxy's certificate, PEM. Empty where the driver reaches
-    /// no aggregated API server.
+    /// The PEM certificate of the CA that signs the front proxy's certificate. Empty if the driver
+    /// cannot reach aggregated API servers.
     pub front_proxy_ca_certificate: String,
     /// The discovery documents of aggregated API servers.
     pub documents: Arc<crate::extension::aggregator::Documents>,
     /// The public keys of the cluster's ServiceAccount tokens: a JSON Web Key Set (RFC 7517).
     pub token_keys: String,
-    /// The address that clients reach the server by, as `host:port`, for discovery.
+    /// The `host:port` at which clients reach the server, as advertised in discovery.
     pub advertise: String,
-    /// The authorizer of requests.
     pub authorizer: Arc<Authorizer>,
     /// The webhooks and policies of the newest view, by resource.
     pub admission: Arc<AdmissionIndex>,
-    /// The OpenAPI documents, and where their descriptions come from.
+    /// The OpenAPI documents and the source of their descriptions.
     pub openapi: Arc<OpenApi>,
 }
 
@@ -74,7 +72,7 @@ impl Default for ServerOptions {
 }
 
 impl ServerOptions {
-    /// The permissions in a view.
+    /// Returns the authorizer for the RBAC rules in a view.
     pub(crate) fn access<'a>(&'a self, view: &'a View) -> Access<'a> {
         self.authorizer.access(view)
     }

@@ -1,4 +1,4 @@
-//! The writes that verbs propose, and the bounds on a stored body.
+//! The writes that verbs propose, and the limits on a stored body.
 
 use std::sync::Arc;
 
@@ -12,21 +12,21 @@ use serde_json::Value;
 
 use crate::answer::Shape;
 
-/// The largest stored body, in bytes of JSON. It equals the request limit, so a client can send
-/// back any object. Patches could make an object grow without end.
+/// The maximum size of a stored body, in bytes of JSON. It equals the request limit, so a client
+/// can send back any object. Without it, patches could grow an object indefinitely.
 const STORED_BYTES_MAX: usize = 3 << 20;
-/// `serde_json` reads a map whose first key has this prefix as a value of another type, or fails.
+/// A key prefix that `serde_json` reserves. A map whose first key has it is parsed as another type,
+/// or fails to parse.
 const RESERVED_PREFIX: &str = "$serde_json::private::";
 
-/// The answer to give once a transaction is applied.
+/// The response to send once a transaction is applied.
 #[derive(Debug)]
 pub(crate) enum Finish {
-    /// The object of its first write.
+    /// The object stored by the transaction's first write.
     Written {
         /// The HTTP status code.
         code: u16,
 
-        /// How it is shown.
         shape: Shape,
     },
     /// The written object, converted from the storage version before the write.
@@ -35,27 +35,26 @@ pub(crate) enum Finish {
         object: Arc<Object>,
         shape: Shape,
     },
-    /// The last state of an object that is gone, at the revision that took it away.
+    /// The last state of a deleted object, at the revision of its deletion.
     Removed(Box<Value>),
     /// A response that is known before the write.
     Answer(Response),
 }
 
-/// A transaction, and the way to finish its request.
+/// A transaction, and how to finish its request.
 #[derive(Debug)]
 pub(crate) struct Proposal {
-    /// The transaction.
     pub(crate) transaction: Transaction,
-    /// The object that it is about.
+    /// The object that the request is about.
     pub(crate) key: ObjectKey,
-    /// The answer.
     pub(crate) finish: Finish,
-    /// The name was made up by the server: another may be tried when it is taken.
+    /// Whether the server generated the name, and may try another if it is taken.
     pub(crate) generated_name: bool,
 }
 
 impl Proposal {
-    /// A change of `old` that the store applies only while the object is at that revision.
+    /// Proposes a change to `old` that the store applies only if the object is still at the same
+    /// revision.
     pub(crate) fn of_change(
         old: &Object,
         mut transaction: Transaction,
@@ -73,7 +72,7 @@ impl Proposal {
     }
 }
 
-/// The transaction that removes an object, without preconditions yet.
+/// Builds the transaction that removes an object. The caller adds the preconditions.
 pub(crate) fn removal(key: &ObjectKey) -> Transaction {
     Transaction {
         writes: vec![Write::Delete { key: key.clone() }],
@@ -81,12 +80,12 @@ pub(crate) fn removal(key: &ObjectKey) -> Transaction {
     }
 }
 
-/// The transaction that puts a value, without preconditions yet.
+/// Builds the transaction that stores a value. The caller adds the preconditions.
 ///
 /// # Errors
 ///
-/// 400 where the value nests deeper than readers can follow, 413 where its JSON is larger than a
-/// client could send back.
+/// Returns 400 if the value is nested too deeply to be parsed again, and 413 if its JSON is larger
+/// than a client could send back.
 pub(crate) fn put(
     strategy: &Rules,
     key: &ObjectKey,
@@ -97,8 +96,8 @@ pub(crate) fn put(
     put_body(key, Object::body_of(&mut value), attributes)
 }
 
-/// The same for a canonical body whose new parts have passed [`check_storable`]. Every stored body
-/// passes through here.
+/// Like `put`, for a canonical body whose new parts have passed [`check_storable`]. Every stored
+/// body passes through here.
 pub(crate) fn put_body(
     key: &ObjectKey,
     body: Bytes,
@@ -123,7 +122,7 @@ pub(crate) fn put_body(
     })
 }
 
-/// 400: readers could not follow the value.
+/// Rejects a value with 400 if it could not be parsed again once stored.
 pub(crate) fn check_storable(value: &Value) -> Result<(), Status> {
     if reads_back(value, DEPTH_MAX) {
         return Ok(());
@@ -139,8 +138,7 @@ pub(crate) fn check_storable(value: &Value) -> Result<(), Status> {
     )))
 }
 
-/// Whether a value nests at most `levels` deep, and has no key which the parser would not read
-/// back.
+/// Whether a value is nested at most `levels` deep and has no key that the parser reserves.
 fn reads_back(value: &Value, levels: usize) -> bool {
     match value {
         Value::Array(items) => levels > 0 && items.iter().all(|item| reads_back(item, levels - 1)),

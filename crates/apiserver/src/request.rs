@@ -1,5 +1,5 @@
-//! Parses a request: the path and the method read as Kubernetes' `RequestInfo`, and the query as
-//! typed options.
+//! Request parsing: the path and method as in Kubernetes' `RequestInfo`, and the query as typed
+//! options.
 //!
 //! Nothing here looks at a view or at a body.
 
@@ -33,12 +33,13 @@ pub(crate) enum Verb {
     Delete,
     /// DELETE of a collection.
     DeleteCollection,
-    /// OPTIONS, which only a proxy takes.
+    /// OPTIONS, which only a proxy accepts.
     Options,
 }
 
 impl Verb {
-    /// The verb of a method on a resource path; `None` for a method that no resource has.
+    /// Returns the verb for a method on a resource path, or `None` if no resource supports the
+    /// method.
     pub(crate) fn of(request: &Request, path: &ResourcePath) -> Option<Self> {
         let collection = path.name.is_empty();
         Some(match request.method {
@@ -57,7 +58,6 @@ impl Verb {
         })
     }
 
-    /// The verb's name.
     pub(crate) fn as_str(self) -> &'static str {
         match self {
             Self::Get => "get",
@@ -73,11 +73,12 @@ impl Verb {
         }
     }
 
-    /// Whether an object's path has it (a collection has the others).
+    /// Whether the verb applies to this kind of path: a single object or a collection.
     pub(crate) fn fits(self, path: &ResourcePath) -> bool {
         let subresource = !path.subresource.is_empty();
         match self {
             Self::List | Self::Watch | Self::DeleteCollection => path.name.is_empty(),
+            // A create goes either to a collection or to a named object's subresource.
             Self::Create => path.name.is_empty() != subresource,
             Self::Get | Self::Update | Self::Patch | Self::Delete | Self::Options => {
                 !path.name.is_empty()

@@ -1,4 +1,5 @@
-//! Routes a request: authorization, then the resource and its verb, or a path that is no resource.
+//! Routing: authorizes a request, then dispatches it to a resource's verb or to a non-resource
+//! path.
 
 use std::sync::Arc;
 
@@ -22,12 +23,12 @@ use crate::request::path::{self, ResourcePath, Target};
 use crate::step::Step;
 use crate::{discovery, health, store_quota, subresource, verb};
 
-/// Whether a client may make a request, judged by its path, query and headers. A driver that asks
-/// this first need not read the body of a request that is refused.
+/// Authorizes a request from its path, query and headers alone. A driver that calls this first does
+/// not need to read the body of a rejected request.
 ///
 /// # Errors
 ///
-/// The refusal that the request gets regardless of its body.
+/// Returns the rejection that the request would get whatever its body.
 pub fn check_request(
     options: &ServerOptions,
     view: &View,
@@ -50,7 +51,7 @@ pub fn check_request(
     }
 }
 
-/// Runs a request as far as it goes on one view.
+/// Runs a request as far as it can go against one view.
 pub(crate) fn run(run: &mut Run<'_>) -> Result<(Step, Option<Routed>), Status> {
     match path::parse(&run.request.path) {
         Target::Path => {
@@ -85,6 +86,7 @@ fn resource(run: &mut Run<'_>, path: ResourcePath) -> Result<(Step, Option<Route
     let Some(verb) = Verb::of(run.request, &path) else {
         return Err(Status::method_not_allowed());
     };
+    // Authorization comes before any lookup, so that a 404 cannot reveal which resources exist.
     authorize(
         run.options.access(run.view),
         &run.request.user,
@@ -122,6 +124,7 @@ fn resource(run: &mut Run<'_>, path: ResourcePath) -> Result<(Step, Option<Route
         _ if path.group.is_empty() && path.resource == "bindings" => Shown::Plain,
         _ => Shown::Object,
     };
+    // A byte stream is not an API object, so its `Accept` header must not cause a 406.
     let encoding = if subresource::is_stream(&path.subresource) {
         Encoding::JSON
     } else {
@@ -156,14 +159,15 @@ fn resource(run: &mut Run<'_>, path: ResourcePath) -> Result<(Step, Option<Route
     if let Step::Propose(proposal) = &step {
         store_quota::admit(&context, &proposal.key, &proposal.transaction)?;
     }
+    // Verbs work in the version of the request. Conversion to the storage version comes last.
     if let (Some(custom), Step::Propose(proposal)) = (&routed.custom, &mut step) {
         custom.store(run.calls, run.view, proposal)?;
     }
     Ok((step, Some(routed)))
 }
 
-/// Calls `look` with the request's authorization attributes. A selector of one name asks for that
-/// object, as `watch` of one does.
+/// Calls `look` with the request's authorization attributes. A list or watch whose field selector
+/// names a single object is authorized as a request for that object.
 pub(crate) fn resource_attributes<T>(
     request: &Request,
     path: &ResourcePath,
@@ -197,7 +201,6 @@ pub(crate) fn resource_attributes<T>(
     }))
 }
 
-/// Whether the user may do that.
 fn authorize(
     access: Access<'_>,
     user: &UserInfo,
@@ -209,7 +212,8 @@ fn authorize(
         access
             .check(user, attributes)
             .map_err(|status| Stage::Authorization.mark(request, status, ""))?;
-        // A stream into a pod changes it, whichever method opens it: a WebSocket is a GET.
+        // A stream into a pod can change it, but a WebSocket is opened with GET. So `create` is
+        // required as well.
         match attributes {
             Attributes::Resource(asked)
                 if verb == Verb::Get
@@ -244,8 +248,8 @@ fn on_object(context: &mut Context<'_>, verb: Verb) -> Result<Step, Status> {
     }
 }
 
-/// A path with a namespace is for a namespaced resource, and one object of such a resource has a
-/// namespace.
+/// Checks that the path has a namespace if and only if the resource is namespaced. Only lists and
+/// watches may span all namespaces.
 fn check_scope(resource: &Resource, path: &ResourcePath, verb: Verb) -> Result<(), Status> {
     if !resource.namespaced && !path.namespace.is_empty() {
         return Err(Status::unknown_path());
@@ -267,7 +271,7 @@ fn check_scope(resource: &Resource, path: &ResourcePath, verb: Verb) -> Result<(
 ///
 /// # Errors
 ///
-/// A 403 that names the forbidden action.
+/// Returns a 403 that names the forbidden action.
 pub fn check_path(
     options: &ServerOptions,
     view: &View,

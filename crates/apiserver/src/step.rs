@@ -13,20 +13,20 @@ use crate::watcher::Watcher;
 /// The result of a verb.
 #[derive(Debug)]
 pub(crate) enum Step {
-    /// Answer.
+    /// Send this response.
     Respond(Response),
-    /// Propose, then answer.
+    /// Propose a transaction, then respond.
     Propose(Box<Proposal>),
-    /// Delete each of these for itself, then answer.
+    /// Delete each of these objects separately, then respond.
     DeleteAll(Vec<ObjectKey>, Response),
-    /// Answer with a list.
+    /// Respond with a list.
     List(ListMeta, Vec<Arc<Object>>),
-    /// Let the driver carry out a callout, then answer.
+    /// Have the driver carry out a callout, then respond.
     Call(Callout, Box<Asked>),
     /// Stream a watch.
     Watch(Box<Watcher>),
-    /// Join to a byte stream.
+    /// Connect the client to a byte stream.
     Tunnel(TunnelSpec),
-    /// Look again at a later revision.
+    /// Run again once the view reaches this revision.
     WaitFor(Revision),
 }

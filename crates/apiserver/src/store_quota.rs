@@ -1,10 +1,10 @@
-//! The quotas of the store and of each namespace in it. Every member keeps every object in memory,
-//! so the smallest voter sets the limit. The cluster works without a member that has no vote, so
-//! the memory of such a member lowers no limit.
+//! Size quotas for the store and for each namespace. Every member keeps every object in memory, so
+//! the voter with the least memory sets the limit. Non-voting members do not lower it, because the
+//! cluster works without them.
 //!
-//! A member checks a write before it proposes the write. Apply never reads a quota, so members with
-//! different memory stay equal. The check does not see writes in flight, and the store may exceed a
-//! quota by those.
+//! A member checks a write before proposing it. Applying a write never consults a quota, so members
+//! with different amounts of memory stay identical. The check does not see writes in flight, so the
+//! store may exceed a quota by their size.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,37 +19,39 @@ use serde::Deserialize;
 use crate::context::Context;
 use crate::options::ServerOptions;
 
-/// The store gets one part in this many of the memory. Snapshots, the log, the watch window and
-/// caches multiply its size by about four.
+/// The store's quota is the memory divided by this number. Snapshots, the log, the watch window and
+/// caches multiply the store's size by about four.
 const MEMORY_PARTS: u64 = 8;
-/// The memory that counts for a member that has no measure of its own.
+/// The memory assumed if no measurement is available.
 const MEMORY_ASSUMED: u64 = 8 << 30;
-/// A namespace gets at most one part in this many of the store's quota, so that one namespace
-/// cannot fill the store.
+/// A namespace gets at most the store's quota divided by this number, so that one namespace cannot
+/// fill the store.
 const NAMESPACE_PARTS: u64 = 4;
-/// A namespace gets its quota once more for this many nodes. A namespace's admin cannot add nodes.
+/// A namespace gets one more share of quota for every this many nodes. Namespace admins cannot
+/// exploit this, since they cannot add nodes.
 const NODES_PER_SHARE: usize = 256;
-/// Each [`Priority`] has one part in this many of a quota more room than the one before.
+/// Each [`Priority`] may use an extra `1 / RESERVE_PARTS` of a quota, compared with the priority
+/// below it.
 const RESERVE_PARTS: u64 = 8;
 
-/// How far beyond a quota a write may go. The number counts the reserves that the write may use.
+/// How far a write may exceed a quota. The discriminant is the number of reserves that it may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Priority {
     /// A new object.
     Creation = 0,
-    /// An object grows, as by an operator's status or a new holder of a Lease. Also the cluster's
-    /// own new Events and EndpointSlices.
+    /// An existing object grows, for example through an operator's status update or a Lease's new
+    /// holder. The cluster's own new Events and EndpointSlices also have this priority.
     Growth = 1,
-    /// A controller of the cluster makes an object grow. Clients cannot use up this room.
+    /// One of the cluster's controllers grows an object. Clients cannot use up this reserve.
     System = 2,
 }
 
-/// The remedies for a full store. The one that loses nothing comes first.
+/// The remedies for a full store, with the non-destructive one first.
 const RAISE_OR_DELETE: &str =
     "raise the limit with `coracle settings --store-quota`, or delete objects";
 
-/// The part of the cluster's record that has each member's memory in bytes, and the names of the
-/// voters. The keys are ids.
+/// The part of the cluster record that holds each member's memory in bytes and each voter's name,
+/// keyed by member id.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 struct Record {
@@ -86,8 +88,8 @@ impl Record {
     }
 }
 
-/// The store's quota, in the bytes of [`View::size`]: the cluster's setting, or an eighth of the
-/// smallest voter's memory.
+/// Returns the store's quota in bytes, as measured by [`View::size`]. It is the cluster's setting,
+/// or else an eighth of the smallest voter's memory.
 pub fn of(options: &ServerOptions, view: &View) -> u64 {
     let set = view.settings().store_quota_bytes;
     if set > 0 {
@@ -110,20 +112,19 @@ pub fn of(options: &ServerOptions, view: &View) -> u64 {
     for_memory(memory.unwrap_or(MEMORY_ASSUMED))
 }
 
-/// The store's quota in bytes, if the smallest voter has this many bytes of memory and no quota is
-/// set.
+/// Returns the default store quota in bytes, given the memory of the smallest voter in bytes.
 pub fn for_memory(memory: u64) -> u64 {
     memory / MEMORY_PARTS
 }
 
-/// A namespace's quota in bytes under this quota of the store, in a cluster of fewer than 256
+/// Returns a namespace's quota in bytes for a given store quota, in a cluster with fewer than 256
 /// nodes.
 pub fn per_namespace(options: &ServerOptions, store_quota: u64) -> u64 {
     (store_quota / NAMESPACE_PARTS).min(options.max_namespace_bytes as u64)
 }
 
-/// The words of a refusal that name the member whose memory sets the quota. `None` if the quota is
-/// set, or no voter is recorded.
+/// Returns the part of a rejection that names the member whose memory determines the quota. Returns
+/// `None` if the quota is set explicitly or no voter is recorded.
 fn cause(view: &View) -> Option<String> {
     let record = Record::of(view).filter(|_| view.settings().store_quota_bytes == 0)?;
     let Voter { name, memory } = record.smallest_voter()?;
@@ -138,7 +139,7 @@ fn cause(view: &View) -> Option<String> {
 ///
 /// # Errors
 ///
-/// A message with the exceeded quota and the remedy.
+/// Returns a message that names the exceeded quota and the remedy.
 pub fn check(
     options: &ServerOptions,
     view: &View,
@@ -177,11 +178,11 @@ pub fn check(
     Ok(())
 }
 
-/// Judges the transaction of any verb, which writes the object of `key`.
+/// Checks the quotas for any verb's transaction that writes the object at `key`.
 ///
 /// # Errors
 ///
-/// 403 for a write that makes a full store or namespace larger.
+/// Returns 403 if the write would grow a full store or namespace.
 pub(crate) fn admit(
     context: &Context<'_>,
     key: &ObjectKey,
@@ -194,7 +195,8 @@ pub(crate) fn admit(
     let Err(why) = check(context.options, context.view, &key.namespace, priority) else {
         return Ok(());
     };
-    // The removal of a finalizer makes an object smaller, or deletes it.
+    // Even a full store must accept writes that do not grow the object, such as the removal of a
+    // finalizer.
     let does_not_grow = |old: usize| {
         let Ok(applied) = context.view.try_out(transaction) else {
             return false;
@@ -216,11 +218,11 @@ pub(crate) fn admit(
     ))
 }
 
-/// `None` for a write that no quota refuses: a deletion, or the cluster's own write of a Node, a
-/// status or a binding.
+/// Returns the priority of a write, or `None` if it is exempt from quotas. Deletions are exempt, as
+/// are the cluster's own writes of Nodes, statuses and bindings.
 ///
-/// Those add a bounded size to objects that were admitted before. Controllers get no priority for
-/// new pods, because clients drive them.
+/// Those writes add a limited amount to objects that were already admitted. Controllers get no
+/// priority for new pods, because clients decide how many there are.
 fn priority(context: &Context<'_>, key: &ObjectKey, is_new: bool) -> Option<Priority> {
     let subresource = context.path.subresource.as_str();
     if context.request.method == Method::Delete || subresource == "eviction" {
@@ -248,7 +250,7 @@ fn priority(context: &Context<'_>, key: &ObjectKey, is_new: bool) -> Option<Prio
     })
 }
 
-/// Whether a user is a node, a controller or another part of this program.
+/// Whether a user is a node, a controller or another part of the cluster itself.
 fn is_component(user: &UserInfo) -> bool {
     node::name_of(user).is_some() || (user.name.starts_with("system:") && user.is_master())
 }

@@ -28,7 +28,7 @@ pub(crate) fn has_verb(resource: &Resource, name: &str, verb: Verb) -> bool {
     }
 }
 
-/// Whether a subresource answers with bytes that are no object.
+/// Whether a subresource responds with a byte stream rather than an object.
 pub(crate) fn is_stream(name: &str) -> bool {
     matches!(name, "log" | "exec" | "attach" | "portforward" | "proxy")
 }

@@ -5,21 +5,21 @@
 pub struct LogOptions {
     /// Keep sending new output.
     pub follow: bool,
-    /// The instance before the current one.
+    /// Return the log of the previous instance.
     pub previous: bool,
-    /// Coracle's own `instance` parameter: `first` or `1` (latest ended) to `5`.
+    /// Coracle's own `instance` parameter: `first`, or `1` (the most recently terminated) to `5`.
     pub instance: Option<String>,
-    /// Only the lines of the last seconds.
+    /// Return only the lines from this many seconds ago onward.
     pub since_seconds: Option<i64>,
-    /// Only the lines after this time.
+    /// Return only the lines after this time.
     pub since_time: Option<coracle_base::Timestamp>,
-    /// The most lines, counted from the end.
+    /// The maximum number of lines, counted from the end.
     pub tail_lines: Option<u64>,
-    /// The most bytes.
+    /// The maximum number of bytes.
     pub limit_bytes: Option<u64>,
-    /// A time in front of each line.
+    /// Prefix each line with a timestamp.
     pub timestamps: bool,
-    /// `Stdout` or `Stderr` alone.
+    /// Return only `Stdout` or only `Stderr`.
     pub stream: Option<String>,
 }
 
@@ -36,24 +36,23 @@ pub struct SessionStreams {
     pub tty: bool,
 }
 
-/// A byte stream that the driver joins to the client; everything about it is checked already.
+/// A byte stream that the driver connects to the client. The request is already authorized and
+/// validated.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum TunnelSpec {
     /// A container's log.
     Log {
-        /// The node that has it.
+        /// The node that holds the log.
         node: String,
         /// The pod's namespace, name and uid.
         pod: (String, String, coracle_api::Uid),
-        /// The container.
         container: String,
         /// The part of the log, and its format.
         options: LogOptions,
     },
     /// A page of a node's metrics.
     NodeMetrics {
-        /// The node's name.
         node: String,
         /// The kubelet's path of the page, such as `/metrics/resource`.
         path: String,
@@ -61,7 +60,7 @@ pub enum TunnelSpec {
     /// A port-forward session of a pod (WebSocket with SPDY inside, or WebSocket channels with
     /// `ports`).
     PortForward {
-        /// The node that runs it.
+        /// The node that runs the pod.
         node: String,
         /// The pod's namespace, name and uid.
         pod: (String, String, coracle_api::Uid),
@@ -70,39 +69,34 @@ pub enum TunnelSpec {
     },
     /// A command in a container, or the container's own streams.
     Session {
-        /// The node that runs it.
+        /// The node that runs the pod.
         node: String,
         /// The pod's namespace, name and uid.
         pod: (String, String, coracle_api::Uid),
-        /// The container.
         container: String,
-        /// The command; `None`: the client attaches to the running program.
+        /// The command to run, or `None` to attach to the running process.
         command: Option<Vec<String>>,
         /// Which streams the client wants.
         streams: SessionStreams,
     },
-    /// The request itself, passed on to an aggregated API server.
+    /// The request itself, forwarded to an aggregated API server.
     Aggregated {
-        /// The server.
         backend: crate::extension::aggregator::Backend,
-        /// The user to name to it, after impersonation.
+        /// The user to report to that server, after impersonation.
         user: Box<coracle_api::UserInfo>,
-        /// The body of the request.
         body: bytes::Bytes,
     },
-    /// An HTTP request passed on to a pod or a service.
+    /// An HTTP request forwarded to a pod or Service.
     Proxy {
-        /// Namespace.
         namespace: String,
         /// `pods` or `services`.
         resource: String,
-        /// The name.
         name: String,
-        /// The port, by number or name, where given.
+        /// The port number or name, if specified.
         port: Option<String>,
         /// Whether the target speaks TLS.
         https: bool,
-        /// The path behind `/proxy`.
+        /// The path after `/proxy`.
         path: String,
     },
 }

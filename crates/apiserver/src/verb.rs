@@ -1,7 +1,7 @@
 //! The verbs. Each turns a request and its options into a step.
 //!
-//! A verb looks at the view it is given and proposes; it is run again from a later view when its
-//! transaction is refused.
+//! A verb reads the view that it is given and proposes a transaction. If the store rejects the
+//! transaction, the verb runs again against a later view.
 
 pub(crate) mod apply;
 pub(crate) mod create;

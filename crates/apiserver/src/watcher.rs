@@ -1,7 +1,8 @@
-//! A watch as a machine: it pulls changes out of views at its own pace and turns them into frames.
+//! The state machine of a watch. It pulls changes from views at its own pace and turns them into
+//! frames.
 //!
-//! Nothing in the brain knows of it: a driver polls it when [`Watcher::last_change`] has moved or
-//! its time has come.
+//! The control loop does not know about watches. A driver polls each one when
+//! [`Watcher::last_change`] advances or its wake-up time arrives.
 
 mod custom;
 mod frame;
@@ -26,23 +27,24 @@ use crate::request::negotiate::Encoding;
 use crate::request::options::ListOptions;
 use crate::{answer, error};
 
-/// At most this many events in one poll: a slow client's backlog is sent in slices, so that no poll
-/// takes long.
+/// The maximum number of events in one poll. A slow client's backlog is sent in slices, so that no
+/// poll takes long.
 const EVENTS_MAX: usize = 256;
-/// At most about this many bytes in one poll.
+/// The approximate maximum number of bytes in one poll.
 const BYTES_MAX: usize = 1 << 20;
-/// Bookmarks come this often.
+/// The interval between bookmarks.
 const BOOKMARK_EVERY: Duration = Duration::from_mins(1);
-/// The last bookmark comes this long before the end.
+/// How long before the timeout the last bookmark is sent.
 const LAST_BOOKMARK: Duration = Duration::from_secs(2);
-/// How often a watch looks at the nodes' heartbeats: twice in their usual interval.
+/// How often a watch checks the nodes' heartbeats: twice per usual heartbeat interval.
 const LEASES_EVERY: Duration = Duration::from_secs(5);
 
 /// The nodes' Leases in a watch. They change without a revision, so the watch compares each Lease
 /// with its last sent version.
 #[derive(Debug)]
 struct NodeLeases {
-    /// Until the first poll: the revision whose Nodes the client knows.
+    /// For a resumed watch, the revision at which the client knows the Nodes. The first poll takes
+    /// it.
     resumes: Option<Revision>,
     heartbeats: Heartbeats,
     sent: BTreeMap<ObjectKey, Arc<Object>>,
@@ -53,7 +55,7 @@ struct NodeLeases {
 /// Where a watch begins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Begin {
-    /// With the objects that are there.
+    /// With the objects that currently exist.
     WithCurrent,
     /// With the changes after a revision.
     After(Revision),
@@ -66,8 +68,8 @@ pub struct WatchPoll {
     pub frames: Vec<Bytes>,
     /// The watch is over: end the stream after these frames.
     pub closed: bool,
-    /// Poll again at this time at the latest, even if nothing changes; it may be now, when there is
-    /// more than one poll returns.
+    /// The latest time at which to poll again, even if nothing changes. It is the current time if
+    /// more events are waiting than one poll can return.
     pub wake_at: Option<Instant>,
 }
 
@@ -80,7 +82,7 @@ pub struct Watcher {
     encoding: Encoding,
     namespace: Option<String>,
     options: ListOptions,
-    /// The client has every change up to this revision, once `initial` is sent.
+    /// The revision up to which the client has every change, once `initial` has been sent.
     position: Revision,
     /// The initial objects still to send; `None` once all are sent.
     initial: Option<VecDeque<Arc<Object>>>,
@@ -127,7 +129,7 @@ impl Watcher {
                     &watcher.resource.group_resource,
                     watcher.namespace.as_deref(),
                 );
-                // The selectors see a custom object only after its conversion.
+                // Selectors apply to a custom object only after it has been converted.
                 let taken = all.filter(|object| context.custom.is_some() || watcher.takes(object));
                 watcher.initial = Some(taken.cloned().collect());
             }
@@ -218,8 +220,10 @@ impl Watcher {
             leases.due = now.mono + LEASES_EVERY;
         }
         while let Some((kind, lease)) = leases.unsent.pop_if(|_| !output.is_full()) {
+            // A stored Lease with the same name takes precedence, and has its own events.
             if view.object(lease.key()).is_none() {
-                // A client resumes at the revision of its last event.
+                // A client resumes from the revision of its last event, so the Lease must carry the
+                // watch's position.
                 output.push(self.event(kind, &Object::clone(&lease).at(self.position), now));
             }
         }
@@ -227,8 +231,8 @@ impl Watcher {
         self.leases = Some(leases);
     }
 
-    /// The last change in a view that concerns this watch: of its resource, or of a definition.
-    /// Poll when it has moved.
+    /// Returns the revision of the last change that concerns this watch: to its resource or, for a
+    /// custom resource, to a CRD. Poll whenever it advances.
     pub fn last_change(&self, view: &View) -> Revision {
         let own = view.last_change(&self.resource.group_resource);
         if self.converter.is_some() {
@@ -238,7 +242,7 @@ impl Watcher {
         }
     }
 
-    /// The headers of the answer that the frames follow, names in lower case.
+    /// Returns the response headers that precede the frames, with lowercase names.
     pub fn headers(&self) -> Vec<(&'static str, String)> {
         let mut headers = vec![
             ("content-type", self.content_type().to_owned()),
@@ -252,7 +256,7 @@ impl Watcher {
         headers
     }
 
-    /// The content type of that answer.
+    /// Returns the content type of the response.
     pub fn content_type(&self) -> &'static str {
         self.encoding.content_type()
     }
@@ -282,6 +286,8 @@ impl Watcher {
                 wake_at: None,
             };
         }
+        // Nothing can be sent until the conversion webhook replies, and the driver polls again
+        // then.
         if converts {
             return WatchPoll {
                 frames: output.frames,
@@ -315,7 +321,8 @@ impl Watcher {
         }
     }
 
-    /// The next bookmark's time: in a minute, or shortly before the end where that comes first.
+    /// Returns the time of the next bookmark: in a minute, or shortly before the timeout if that is
+    /// earlier.
     fn bookmark_after(&self, now: Instant) -> Instant {
         let left = self.deadline.saturating_since(now);
         let last = now + left.saturating_sub(LAST_BOOKMARK);
@@ -358,7 +365,7 @@ impl Watcher {
             }
         };
         for change in changes {
-            // A transaction's changes are sent together: a position is a revision.
+            // Never split the changes of one transaction, because the position is a whole revision.
             if output.is_full() && change.revision > self.position {
                 output.full = true;
                 return;
@@ -372,6 +379,7 @@ impl Watcher {
     fn emit(&mut self, change: &Change, now: Now, output: &mut Output) {
         let before = change.old.as_ref().filter(|object| self.takes(object));
         let after = change.new.as_ref().filter(|object| self.takes(object));
+        // An object that starts or stops matching the selectors appears as added or deleted.
         let frame = match (before, after) {
             (None, None) => return,
             (None, Some(object)) => self.event("ADDED", object, now),
@@ -392,7 +400,7 @@ impl Watcher {
     }
 
     fn presenter(&self, now: Now) -> Presenter<'_> {
-        // Only lists and Scales need the definition.
+        // Only lists and Scales need the CRD.
         Presenter {
             resource: &self.resource,
             strategy: &self.strategy,

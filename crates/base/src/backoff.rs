@@ -1,8 +1,8 @@
-//! Exponential back-off as a value.
+//! Exponential backoff.
 
 use std::time::Duration;
 
-/// How long to wait before the next try: doubles from `initial` to `max`.
+/// The delay before the next retry, which doubles from `initial` up to `max`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Backoff {
     initial: Duration,
@@ -11,7 +11,6 @@ pub struct Backoff {
 }
 
 impl Backoff {
-    /// A back-off that has not waited yet.
     pub const fn new(initial: Duration, max: Duration) -> Self {
         Self {
             initial,
@@ -20,7 +19,7 @@ impl Backoff {
         }
     }
 
-    /// The next wait: `initial` at first, then twice the one before, at most `max`.
+    /// Returns the next delay: `initial` at first, then twice the previous one, up to `max`.
     pub fn next_wait(&mut self) -> Duration {
         let wait = self
             .current
@@ -30,12 +29,12 @@ impl Backoff {
         wait
     }
 
-    /// The wait that [`Self::next_wait`] returned last.
+    /// The delay that [`Self::next_wait`] last returned.
     pub const fn current(&self) -> Option<Duration> {
         self.current
     }
 
-    /// Starts anew from `initial`.
+    /// Restarts the sequence from `initial`.
     pub fn reset(&mut self) {
         self.current = None;
     }

@@ -1,11 +1,11 @@
-//! Timers as data: keys that become due.
+//! Timers as plain data: a queue of keys with deadlines.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::Instant;
 
-/// Keys with the instant at which each is due; a key has one instant at most, and ties go in key
-/// order.
+/// Keys and the instants at which they are due. Each key has at most one deadline, and ties are
+/// broken by key order.
 #[derive(Clone, Debug)]
 pub struct DelayQueue<K> {
     by_instant: BTreeSet<(Instant, K)>,
@@ -22,21 +22,21 @@ impl<K> Default for DelayQueue<K> {
 }
 
 impl<K: Ord + Clone> DelayQueue<K> {
-    /// Makes `key` due at `instant`, instead of whenever it was due before.
+    /// Makes `key` due at `instant`, replacing any previous deadline.
     pub fn set(&mut self, key: K, instant: Instant) {
         self.remove(&key);
         self.by_key.insert(key.clone(), instant);
         self.by_instant.insert((instant, key));
     }
 
-    /// Makes `key` due at `instant` unless it is due earlier already.
+    /// Makes `key` due at `instant`, unless it is already due earlier.
     pub fn set_earlier(&mut self, key: K, instant: Instant) {
         if self.by_key.get(&key).is_none_or(|due| *due > instant) {
             self.set(key, instant);
         }
     }
 
-    /// Forgets `key`.
+    /// Cancels the deadline of `key`.
     pub fn remove(&mut self, key: &K) {
         if let Some(instant) = self.by_key.remove(key) {
             self.by_instant.remove(&(instant, key.clone()));
@@ -48,12 +48,12 @@ impl<K: Ord + Clone> DelayQueue<K> {
         self.by_key.get(key).copied()
     }
 
-    /// The earliest instant.
+    /// The earliest deadline.
     pub fn next(&self) -> Option<Instant> {
         self.by_instant.first().map(|(instant, _)| *instant)
     }
 
-    /// Takes the earliest key that is due at `now`.
+    /// Removes and returns the earliest key that is due at `now`.
     pub fn pop(&mut self, now: Instant) -> Option<K> {
         if self.next()? > now {
             return None;

@@ -1,8 +1,8 @@
-//! The words that every other crate shares: time as a value, seeded randomness, back-off, token
-//! buckets, timers, and the binary encoding.
+//! Basic types that every other crate shares: time as a value, seeded randomness, backoff, token
+//! buckets, timers and the binary encoding.
 //!
-//! This crate reads no clock, no file, no socket and no generator of the operating system. A
-//! [`Now`] is always an argument, and an [`Rng`] always has a seed.
+//! This crate never reads a clock, a file, a socket or the operating system's random number
+//! generator. A [`Now`] is always passed in, and an [`Rng`] always has a seed.
 
 mod backoff;
 mod delay_queue;

@@ -1,22 +1,22 @@
-//! Turns a panic into a value, so that one bad object does not stop the work on all others.
+//! Turns a panic into an error, so that one bad object does not stop the work on all others.
 
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-/// Does a piece of work; `Err` has the text of the panic that ended it. The panic hook has reported
-/// the place in the program by then.
+/// Runs `work` and catches any panic. The panic hook has already reported its source location by
+/// the time this returns.
 ///
-/// The work may leave its data half changed. So the caller passes nothing mutable, or discards that
-/// data afterwards. Where panics abort the process, this function does not return.
+/// A panic may leave data half modified, so the caller must either pass nothing mutable or discard
+/// that data afterwards. If panics abort the process, this function does not return.
 ///
 /// # Errors
 ///
-/// When the work panics.
+/// Returns the panic message if `work` panics.
 pub fn caught<T>(work: impl FnOnce() -> T) -> Result<T, String> {
     catch_unwind(AssertUnwindSafe(work)).map_err(|panic| text(&*panic))
 }
 
-/// The message of a `panic!`. Other payloads have no text.
+/// Extracts the message of a `panic!`. Other payloads have none.
 fn text(panic: &(dyn Any + Send)) -> String {
     let text = panic
         .downcast_ref::<&str>()

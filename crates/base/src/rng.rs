@@ -1,45 +1,45 @@
 //! Seeded randomness: the same seed gives the same run on every machine.
 
-/// A seeded generator. It is not for secrets: identities and tokens come from the operating system.
+/// A seeded random number generator. Do not use it for secrets: identities and tokens come from the
+/// operating system's generator.
 #[derive(Clone, Debug)]
 pub struct Rng(fastrand::Rng);
 
-/// The letters and digits of Kubernetes' generated names: no vowels, and nothing that looks like
-/// another.
+/// The alphabet of Kubernetes' generated names. It has no vowels and no easily confused characters.
 const NAME_ALPHABET: &[u8] = b"bcdfghjklmnpqrstvwxz2456789";
 
 impl Rng {
-    /// A generator that starts from `seed`.
     pub fn seeded(seed: u64) -> Self {
         Self(fastrand::Rng::with_seed(seed))
     }
 
-    /// A separate generator, seeded from this one. Its draws do not shift this one's later draws.
+    /// Creates an independent generator, seeded from this one. Using it does not affect this
+    /// generator's later output.
     #[must_use]
     pub fn fork(&mut self) -> Self {
         Self(self.0.fork())
     }
 
-    /// Any 64 bits.
     pub fn next_u64(&mut self) -> u64 {
         self.0.u64(..)
     }
 
-    /// A number in `0..bound`; zero when `bound` is zero.
+    /// Returns a number in `0..bound`, or zero if `bound` is zero.
     pub fn below(&mut self, bound: u64) -> u64 {
         if bound == 0 { 0 } else { self.0.u64(..bound) }
     }
 
-    /// The random end of a generated name (`metadata.generateName`), `length` characters long.
+    /// Returns a random suffix of `length` characters for `metadata.generateName`.
     pub fn name_suffix(&mut self, length: usize) -> String {
         (0..length)
             .map(|_| char::from(NAME_ALPHABET[self.0.usize(..NAME_ALPHABET.len())]))
             .collect()
     }
 
-    /// A version 4 UUID (RFC 9562), in lower case.
+    /// Returns a lowercase version 4 UUID (RFC 9562).
     pub fn uuid(&mut self) -> String {
         let bits = self.0.u128(..);
+        // Set the version to 4, and then the variant to binary 10.
         let bits = (bits & !(0xf << 76)) | (0x4 << 76);
         let bits = (bits & !(0x3 << 62)) | (0x2 << 62);
         let hex = format!("{bits:032x}");

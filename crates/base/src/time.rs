@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// A monotonic reading, in nanoseconds since an origin that the driver chose; comparable within one
-/// process only.
+/// A monotonic clock reading, in nanoseconds since an origin that the driver chose. Readings are
+/// only comparable within one process.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -27,7 +27,7 @@ impl Instant {
         self.0
     }
 
-    /// The time from `earlier` to this reading; zero when `earlier` is later.
+    /// The time elapsed since `earlier`, or zero if `earlier` is later.
     pub const fn saturating_since(self, earlier: Self) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
     }
@@ -46,7 +46,7 @@ impl Add<Duration> for Instant {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Timestamp(i64);
 
-/// A text that is not an RFC 3339 time.
+/// An error for a string that is not an RFC 3339 time.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{text:?} is not an RFC 3339 time")]
 pub struct ParseTimestampError {
@@ -77,7 +77,7 @@ impl Timestamp {
         self.0.div_euclid(1_000_000_000)
     }
 
-    /// Reads an RFC 3339 time with any offset and any number of fractional digits.
+    /// Parses an RFC 3339 time with any offset and any number of fractional digits.
     pub fn parse(text: &str) -> Result<Self, ParseTimestampError> {
         let error = || ParseTimestampError {
             text: text.to_owned(),
@@ -88,22 +88,22 @@ impl Timestamp {
             .map_err(|_| error())
     }
 
-    /// `metav1.Time`: seconds, as in `2026-11-22T10:31:34Z`.
+    /// Formats the time as a `metav1.Time`, in seconds: `2026-11-22T10:31:34Z`.
     pub fn rfc3339(self) -> String {
         format!("{:.0}", self.jiff())
     }
 
-    /// `metav1.MicroTime`: microseconds, as in `2026-11-22T10:31:34.000000Z`.
+    /// Formats the time as a `metav1.MicroTime`, in microseconds: `2026-11-22T10:31:34.000000Z`.
     pub fn rfc3339_micro(self) -> String {
         format!("{:.6}", self.jiff())
     }
 
-    /// Nanoseconds, as log lines carry them.
+    /// Formats the time with nanoseconds, as used in log lines.
     pub fn rfc3339_nano(self) -> String {
         format!("{:.9}", self.jiff())
     }
 
-    /// The time from `earlier` to this one; zero when `earlier` is later.
+    /// The time elapsed since `earlier`, or zero if `earlier` is later.
     pub const fn saturating_since(self, earlier: Self) -> Duration {
         let nanos = self.0.saturating_sub(earlier.0);
         if nanos < 0 {
@@ -164,7 +164,8 @@ impl<'de> Deserialize<'de> for Timestamp {
     }
 }
 
-/// The time of a step: `mono` for timers in memory, `wall` for timestamps and deadlines in objects.
+/// The current time of a step. Use `mono` for in-memory timers, and `wall` for timestamps and
+/// deadlines in objects.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Now {
     /// The monotonic reading.
@@ -174,7 +175,7 @@ pub struct Now {
 }
 
 impl Now {
-    /// Both readings `duration` later.
+    /// Advances both readings by `duration`.
     #[must_use]
     pub fn after(self, duration: Duration) -> Self {
         Self {
@@ -184,7 +185,8 @@ impl Now {
     }
 }
 
-/// Kubernetes' `HumanDuration`: `90s`, `5m30s`, `3h`, `2d4h`, `3y`, as the AGE column shows it.
+/// Formats a duration like Kubernetes' `HumanDuration` in the AGE column: `90s`, `5m30s`, `3h`,
+/// `2d4h` or `3y`.
 pub fn human_duration(duration: Duration) -> String {
     let seconds = duration.as_secs();
     let minutes = seconds / 60;

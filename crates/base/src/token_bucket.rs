@@ -1,4 +1,4 @@
-//! A token bucket, which tells a flood from ordinary work.
+//! A token bucket for rate limiting.
 
 use std::time::Duration;
 
@@ -7,6 +7,8 @@ use crate::Instant;
 /// Holds at most `BURST` tokens, and gains one every `REFILL_MILLIS` milliseconds. It starts full.
 #[derive(Debug, Default)]
 pub struct TokenBucket<const BURST: u32, const REFILL_MILLIS: u64> {
+    /// When the bucket will be full again. The number of tokens is derived from this, so no timer
+    /// has to refill it.
     full_at: Instant,
 }
 

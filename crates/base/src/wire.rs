@@ -1,22 +1,22 @@
 //! The binary encoding of the log, snapshots, backups and peer messages:
 //! [postcard](https://postcard.jamesmunns.com/wire-format).
 //!
-//! The bytes name no field and no variant. So the order of an encoded type's fields and variants is
-//! part of its format. A change of that order needs a new format version, and a test of each format
-//! pins its bytes.
+//! The encoding contains no field or variant names, so the order of a type's fields and variants is
+//! part of its format. Changing that order requires a new format version. Each format has a test
+//! that pins its bytes.
 //!
-//! Decoding trusts nothing: damaged input is a [`Damage`], never a panic. A length beyond the input
-//! allocates nothing.
+//! Decoding is safe for untrusted input. Corrupt bytes produce a [`Damage`] and never a panic, and
+//! a length that exceeds the input does not cause an allocation.
 
 use std::borrow::Cow;
 
 use serde::{Deserialize, Serialize};
 
-/// Why encoding cannot fail: postcard refuses only sequences of unknown length, and no encoded type
-/// has one.
+/// Encoding cannot fail, because postcard only rejects sequences of unknown length and no encoded
+/// type has one.
 const ENCODABLE: &str = "the value has a known length";
 
-/// A defect in encoded bytes.
+/// An error from decoding corrupt or unsupported bytes.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct Damage(pub Cow<'static, str>);
@@ -33,10 +33,10 @@ impl From<String> for Damage {
     }
 }
 
-/// Encodes a value into a buffer of its exact size. A format with a version encodes the pair
+/// Encodes a value into a buffer of exactly the right size. A versioned format encodes the pair
 /// `(version, value)`.
 pub fn encode(value: &impl Serialize) -> Vec<u8> {
-    // A buffer that grows would copy every large value again.
+    // Measure first, because a growing buffer would copy large values repeatedly.
     let size = postcard::serialize_with_flavor(value, postcard::ser_flavors::Size::default());
     let mut bytes = Vec::with_capacity(size.expect(ENCODABLE));
     append(&mut bytes, value);
@@ -48,12 +48,12 @@ pub fn append(bytes: &mut Vec<u8>, value: &impl Serialize) {
     postcard::to_io(value, bytes).expect(ENCODABLE);
 }
 
-/// Decodes a value that takes all of `bytes`. A decoded `Bytes` is a copy, so it does not keep the
+/// Decodes a value that spans all of `bytes`. A decoded `Bytes` is a copy, so it does not keep the
 /// input in memory.
 ///
 /// # Errors
 ///
-/// When the bytes end early, are malformed, or continue after the value.
+/// Fails if the bytes are truncated, are malformed, or continue after the value.
 pub fn decode<'a, T: Deserialize<'a>>(mut bytes: &'a [u8]) -> Result<T, Damage> {
     let value = take(&mut bytes)?;
     if bytes.is_empty() {
@@ -63,11 +63,11 @@ pub fn decode<'a, T: Deserialize<'a>>(mut bytes: &'a [u8]) -> Result<T, Damage> 
     }
 }
 
-/// Decodes one value from the front of `bytes`, and leaves the rest there.
+/// Decodes one value from the front of `bytes` and advances `bytes` past it.
 ///
 /// # Errors
 ///
-/// When the bytes end early or are malformed.
+/// Fails if the bytes are truncated or malformed.
 pub fn take<'a, T: Deserialize<'a>>(bytes: &mut &'a [u8]) -> Result<T, Damage> {
     let (value, rest) = postcard::take_from_bytes(bytes).map_err(|error| match error {
         postcard::Error::DeserializeUnexpectedEnd => Damage::from("it ends early"),
@@ -78,11 +78,11 @@ pub fn take<'a, T: Deserialize<'a>>(bytes: &mut &'a [u8]) -> Result<T, Damage> {
     Ok(value)
 }
 
-/// The bytes after a leading format version.
+/// Checks the leading format version and returns the bytes after it.
 ///
 /// # Errors
 ///
-/// When the version is missing or is not `known`.
+/// Fails if the version is missing or is not `known`.
 pub fn strip_version(known: u8, mut bytes: &[u8]) -> Result<&[u8], Damage> {
     let version: u8 = take(&mut bytes)?;
     if version == known {

@@ -11,28 +11,24 @@ use serde_json::Value;
 use crate::types::{AUTHORIZER, Kind, RESOURCE_CHECK};
 use crate::{Env, Input, Type};
 
-/// Answers the checks of `authorizer`.
+/// Evaluates the checks that an expression makes through `authorizer`.
 pub trait Authorizer {
-    /// Whether the user of the request, or the check's service account, may do this.
+    /// Decides whether the requesting user, or the check's service account, may perform the action.
     fn check(&self, check: &Check<'_>) -> Decision;
 }
 
-/// A question to an [`Authorizer`]. A text is empty where the expression gave none.
+/// A query for an [`Authorizer`]. A field is empty if the expression did not set it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Check<'a> {
-    /// The namespace and the name of a service account; `None` for the user of the request.
+    /// The namespace and name of a service account, or `None` for the requesting user.
     pub service_account: Option<(&'a str, &'a str)>,
-    /// The verb.
     pub verb: &'a str,
-    /// The path of a check that is not about a resource.
+    /// The path, for a non-resource check.
     pub path: &'a str,
-    /// The API group.
     pub group: &'a str,
     /// The plural name of the resource.
     pub resource: &'a str,
-    /// The subresource.
     pub subresource: &'a str,
-    /// The namespace.
     pub namespace: &'a str,
     /// The name of the object.
     pub name: &'a str,
@@ -42,7 +38,7 @@ pub struct Check<'a> {
     pub label_selector: &'a str,
 }
 
-/// The answer of an [`Authorizer`].
+/// The result of an authorization check.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Decision {
     /// The result of `allowed()`.
@@ -58,11 +54,11 @@ pub struct Admission<'a> {
     pub object: &'a Value,
     /// The stored object.
     pub old_object: &'a Value,
-    /// The AdmissionRequest. It needs no `object` and no `oldObject`.
+    /// The AdmissionRequest. It does not need to include `object` or `oldObject`.
     pub request: &'a Value,
     /// The Namespace of the object.
     pub namespace_object: &'a Value,
-    /// The parameter of a policy.
+    /// The policy's parameter object.
     pub params: &'a Value,
     /// The authorizer for the user of the request.
     pub authorizer: &'a dyn Authorizer,
@@ -77,7 +73,7 @@ impl fmt::Debug for Admission<'_> {
 }
 
 impl<'a> Admission<'a> {
-    /// The inputs in the order of [`Env::admission`], and then `params`.
+    /// Returns the inputs in the order of [`Env::admission`], followed by `params`.
     pub fn inputs(&self) -> [Input<'a>; 7] {
         [
             Input::Dynamic(self.object),

@@ -1,5 +1,5 @@
-//! The type checker. One pass over the syntax tree gives the tree to evaluate, its type and its
-//! estimated cost.
+//! The type checker. A single pass over the syntax tree produces the tree to evaluate, its type and
+//! its estimated cost.
 
 use crate::error::{ISSUES_MAX, Issue};
 use crate::node::{Access, Literal, Node, Select};
@@ -72,18 +72,18 @@ fn nodes(operands: Vec<Checked<'_>>) -> Box<[Node]> {
 
 struct Checker<'e> {
     env: &'e Env,
-    /// The type of the first variable, which is `self` in a definition's rule.
+    /// The type of the first variable, which is `self` in a CRD's rule.
     root: &'e Type,
     inference: Inference,
     locals: Vec<(&'e str, Type, Origin<'e>)>,
     used: Vec<bool>,
     issues: Vec<Issue>,
-    /// Parts of literals with the type that they must have after inference: the place, the expected
-    /// and the actual type.
+    /// Elements of literals whose types must match after inference, as position, expected type and
+    /// actual type.
     alike: Vec<(usize, Type, Type)>,
-    /// The first constant that has no value.
+    /// The error from the first constant that could not be evaluated.
     bad_constant: Option<String>,
-    /// The weight of the constant patterns so far.
+    /// The total weight of the constant patterns compiled so far.
     pattern_weight: usize,
 }
 
@@ -105,6 +105,8 @@ pub(crate) fn compile(env: &Env, source: &str) -> Result<Program, CompileError> 
         checker.check_alike();
     }
     let result = checker.inference.finish(&checked.of);
+    // Once inference has given up, other type errors may be spurious, so this message replaces
+    // them.
     if checker.inference.is_exhausted() {
         checker.issues = vec![Issue {
             at: None,
@@ -134,6 +136,8 @@ impl<'e> Checker<'e> {
         if self.issues.len() < ISSUES_MAX {
             self.issues.push(Issue::new(at, message));
         }
+        // The error type unifies with every type, so one mistake does not cause a cascade of
+        // reports.
         Checked {
             of: Type::ERROR,
             ..Checked::literal(Literal::Scalar(Val::Null))
@@ -170,6 +174,8 @@ impl<'e> Checker<'e> {
             Form::Identifier(name) => self
                 .name(name)
                 .unwrap_or_else(|| self.undeclared(expr.at, name)),
+            // A variable's name may contain dots, as `authorizer.requestResource` does, so try the
+            // whole name first.
             Form::Select(field) => match self.global_name(expr).and_then(|name| self.name(&name)) {
                 Some(variable) => variable,
                 None => self.select(&expr.operands[0], field, Access::Value, expr.at),
@@ -195,8 +201,8 @@ impl<'e> Checker<'e> {
         all
     }
 
-    /// The qualified name that an expression spells, unless the name starts with a macro's
-    /// variable. No name has over three parts.
+    /// Returns the qualified name that an expression spells, unless it starts with a macro's
+    /// variable. Names have at most three parts.
     fn global_name(&self, expr: &Expr<'_>) -> Option<String> {
         let name = Some(expr)
             .filter(|expr| expr.height <= 3)?
@@ -209,6 +215,8 @@ impl<'e> Checker<'e> {
     }
 
     fn name(&mut self, name: &str) -> Option<Checked<'e>> {
+        // Search from the innermost local, so that it shadows outer ones. The index also counts
+        // from there.
         if let Some((index, (_, of, origin))) = self
             .locals
             .iter()

@@ -1,5 +1,5 @@
-//! Equality, order, and the concatenation of lists. A list of type `set` or `map` ignores its
-//! order, as in Kubernetes.
+//! Equality, ordering and list concatenation. As in Kubernetes, order does not matter in a list of
+//! type `set` or `map`.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -9,7 +9,7 @@ use crate::meter::{Fault, Meter, NO_OVERLOAD, Outcome};
 use crate::types::Kind;
 use crate::value::{List, Val, deeper};
 
-/// The order of two scalars. Numbers compare across their types.
+/// Compares two scalars. Numbers of different types are comparable.
 fn partial_order(a: Val<'_>, b: Val<'_>) -> Option<Ordering> {
     Some(match (a, b) {
         (Val::Str(a), Val::Str(b)) => a.cmp(b),
@@ -40,7 +40,7 @@ pub(crate) fn order<'a>(a: Val<'a>, b: Val<'a>) -> Outcome<'a, Ordering> {
     })
 }
 
-/// A total order over the keys of maps, and over ordered values of one type.
+/// A total order for map keys, and for orderable values of one type.
 pub(crate) fn order_of_keys(a: Val<'_>, b: Val<'_>) -> Ordering {
     let rank = |value| match value {
         Val::Bool(_) => 0,
@@ -82,8 +82,9 @@ fn equal_at<'a>(m: &Meter<'a>, a: Val<'a>, b: Val<'a>, depth: usize) -> Outcome<
     })
 }
 
-/// Compares lists of one length. The type of the left list decides whether the order counts.
+/// Compares two lists of equal length. The type of the left list decides whether order matters.
 fn equal_lists<'a>(m: &Meter<'a>, a: List<'a>, b: List<'a>, depth: usize) -> Outcome<'a, bool> {
+    // Compare in order first, so that only lists that differ pay for building an index.
     let mut same = 0;
     while same < a.len() && equal_at(m, a.at(m, same)?, b.at(m, same)?, depth)? {
         same += 1;
@@ -109,7 +110,7 @@ fn keys_of(list: List<'_>) -> Option<&[String]> {
     }
 }
 
-/// A text that identifies an item of a `set` or `map` list.
+/// Returns a string that identifies an item of a `set` or `map` list.
 fn identity<'a>(m: &Meter<'a>, item: Val<'a>, keys: &'a [String]) -> Outcome<'a, String> {
     let text = |value: Val<'a>| value.to_json(m, None, 0).map(|json| json.to_string() + ",");
     m.work(1 + keys.len())?;
@@ -134,8 +135,8 @@ fn positions<'a>(
     Ok(positions)
 }
 
-/// `a + b`. In a `set` or `map` list an item of `b` replaces the item of `a` with the same
-/// identity.
+/// Computes `a + b`. In a `set` or `map` list, an item of `b` replaces the item of `a` with the
+/// same identity.
 pub(crate) fn concatenate<'a>(m: &Meter<'a>, a: List<'a>, b: List<'a>) -> Outcome<'a> {
     let Some(keys) = keys_of(a) else {
         return m.list(&m.gather(&mut a.iter(m).chain(b.iter(m)))?);

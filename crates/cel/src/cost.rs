@@ -1,8 +1,8 @@
-//! Kubernetes' prices of functions and macros, and the charge at run time. `check/estimate.rs`
-//! applies the same prices to bounds.
+//! Kubernetes' costs for functions and macros, and how they are charged at run time.
+//! `check/estimate.rs` applies the same costs to size limits.
 //!
-//! A price here is never above Kubernetes' price. The meter also counts the real work, which those
-//! prices may miss.
+//! A cost here never exceeds the cost in Kubernetes. The meter separately counts the actual work,
+//! which these costs may miss.
 
 use crate::Type;
 use crate::meter::{Meter, Outcome};
@@ -14,7 +14,7 @@ pub(crate) const LIST_COST: u64 = 10;
 pub(crate) const MAP_COST: u64 = 30;
 pub(crate) const OBJECT_COST: u64 = 40;
 
-/// How the price of a call, and the size of its result, depend on the arguments.
+/// How the cost of a call and the size of its result depend on the arguments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Cost {
     Unit,
@@ -33,7 +33,7 @@ pub(crate) enum Cost {
     ToString,
     /// One pass over the first argument.
     Parse,
-    /// One pass over the first argument, and the result is no longer.
+    /// One pass over the first argument, with a result that is no longer than it.
     Copy,
     /// One pass over the second argument.
     Affix,
@@ -45,9 +45,9 @@ pub(crate) enum Cost {
     Quote,
     /// One pass over a list or a string.
     Traverse,
-    /// Every item of one list meets every item of the other.
+    /// Every item of one list is compared with every item of the other.
     Pairs,
-    /// Every item of a list meets every other item.
+    /// Every item of a list is compared with every other item.
     Square,
     /// The result is a new list like the first argument.
     Rebuild,
@@ -58,13 +58,13 @@ pub(crate) enum Cost {
     Authorize,
 }
 
-/// Ten characters cost one unit.
+/// The cost of one pass over a string, at one unit per ten characters.
 pub(crate) fn pass(size: u64) -> u64 {
     size.div_ceil(10)
 }
 
 impl Cost {
-    /// The class for one overload of a function.
+    /// Returns the cost class for one overload of a function.
     pub(crate) fn of_overload(self, parameters: &[Type]) -> Self {
         let (Some(first), Some(last)) = (parameters.first(), parameters.last()) else {
             return self;
@@ -82,7 +82,7 @@ impl Cost {
         if applies { self } else { Self::Unit }
     }
 
-    /// The price for the sizes of the first two arguments.
+    /// Returns the cost, given the sizes of the first two arguments.
     pub(crate) fn price(self, a: u64, b: u64) -> u64 {
         let new_list = |size: u64| size.saturating_add(LIST_COST + 1);
         match self {
@@ -113,8 +113,10 @@ impl Cost {
         }
     }
 
-    /// Charges a call before it runs.
+    /// Charges for a call before it runs.
     pub(crate) fn charge<'a>(self, m: &Meter<'a>, arguments: &[Val<'a>]) -> Outcome<'a, ()> {
+        // These operations stop at the end of the shorter string, so avoid counting the characters
+        // of the longer one.
         if let (Self::Equal | Self::Order | Self::Affix, [Val::Str(a), Val::Str(b)]) =
             (self, arguments)
         {
@@ -128,6 +130,7 @@ impl Cost {
             (Self::Traverse | Self::Join, [a, ..]) => a.size() / 10,
             (Self::Validate, [_, text]) => pass(text.size()) * 8,
             (Self::Range, [Val::Int(end)]) => self.price((*end).max(0) as u64, 0),
+            // `slice` charges for its items itself, once it has checked the indexes.
             (Self::Slice, _) => self.price(0, 0),
             (_, [a]) => self.price(a.size(), 0),
             (_, [a, b, ..]) => self.price(a.size(), b.size()),
@@ -136,8 +139,8 @@ impl Cost {
 }
 
 impl Macro {
-    /// The price of one turn of the loop that cel-go expands this macro to, without the caller's
-    /// expressions.
+    /// The cost of one iteration of the loop that cel-go expands this macro to, excluding the
+    /// user's expressions.
     pub(crate) fn cost_of_step(self) -> u64 {
         match self {
             Self::ExistsOne | Self::TransformMapEntry | Self::OptFlatMap => 2,

@@ -1,16 +1,17 @@
-//! The errors of compilation and evaluation, in the words of Kubernetes and cel-go.
+//! Compilation and evaluation errors, worded as in Kubernetes and cel-go.
 
 use std::fmt::{self, Write as _};
 
 /// A compilation reports at most this many issues, as cel-go does.
 pub(crate) const ISSUES_MAX: usize = 100;
-/// A report quotes no line with more bytes, because each issue repeats its line.
+/// The length in bytes of the longest source line that a report quotes. Each issue repeats its
+/// line.
 const SNIPPET_MAX: usize = 1024;
 
-/// One mistake in an expression.
+/// One error in an expression.
 #[derive(Debug)]
 pub(crate) struct Issue {
-    /// The offset in the source, in bytes; `None` for the expression as a whole.
+    /// The byte offset in the source, or `None` if the issue concerns the whole expression.
     pub(crate) at: Option<usize>,
     pub(crate) message: String,
 }
@@ -24,14 +25,14 @@ impl Issue {
     }
 }
 
-/// The reason why an expression does not compile. `Display` gives the whole detail of Kubernetes'
-/// field error.
+/// The reason why an expression does not compile. `Display` produces the complete detail of
+/// Kubernetes' field error.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CompileError {
-    /// Mistakes of syntax or types: `ERROR: <input>:1:5: undefined field 'x'`, each with its line
-    /// of the source.
+    /// Syntax or type errors such as `ERROR: <input>:1:5: undefined field 'x'`, each followed by
+    /// its source line.
     Issues(String),
-    /// A constant has no value, as in `int('x')`.
+    /// A constant cannot be evaluated, as in `int('x')`.
     Instantiation(String),
 }
 
@@ -48,6 +49,8 @@ impl CompileError {
             let mut text = format!("ERROR: <input>:{number}:{column}: {message}");
             let line = source[start..].split('\n').next().unwrap_or_default();
             if !source.is_empty() && line.len() <= SNIPPET_MAX {
+                // Like cel-go, pad with a full-width dot under each non-ASCII character to keep the
+                // caret aligned.
                 let dots: String = source[start..at]
                     .chars()
                     .map(|c| if c.is_ascii() { '.' } else { '．' })
@@ -71,16 +74,16 @@ impl fmt::Display for CompileError {
 
 impl std::error::Error for CompileError {}
 
-/// The reason why an evaluation has no result.
+/// The reason why an evaluation failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Error {
-    /// The expression failed: `no such key: x`, `division by zero`.
+    /// The expression failed with a message such as `no such key: x` or `division by zero`.
     Failed(String),
-    /// An operator or a function got values of types that it does not take.
+    /// An operator or function was called with types that it does not accept.
     NoOverload,
-    /// The evaluation exceeded [`CALL_COST_MAX`](crate::CALL_COST_MAX) or the limit on memory.
+    /// The evaluation exceeded [`CALL_COST_MAX`](crate::CALL_COST_MAX) or the memory limit.
     CostLimit,
-    /// The evaluation cost more than the rest of the caller's budget.
+    /// The evaluation cost more than the caller's remaining budget.
     OutOfBudget,
 }
 

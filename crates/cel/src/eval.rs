@@ -16,21 +16,21 @@ use crate::types::Kind;
 use crate::value::{Map, Val};
 use crate::{Error, Input, Program, Type, Variable};
 
-/// The memory for the values that an [`Activation`] builds. It allocates nothing before the first
+/// The memory for the values that an [`Activation`] builds. It does not allocate until the first
 /// value.
 #[derive(Debug, Default)]
 pub struct Arena(Bump);
 
-/// The inputs of several programs, with a policy's variables. A variable runs once, when the first
-/// program reads it.
+/// Inputs and policy variables that several programs share. Each variable is evaluated once, when a
+/// program first reads it.
 pub struct Activation<'a> {
     meter: Meter<'a>,
     inputs: &'a [Input<'a>],
     variables: &'a [Variable],
     values: Vec<Cell<Option<Outcome<'a>>>>,
-    /// The rest of the caller's budget; `None` after a program exceeded it.
+    /// The caller's remaining budget, or `None` once a program has exceeded it.
     budget: Cell<Option<u64>>,
-    /// The heights of the variables that run now, added up.
+    /// The total tree height of the variables that are currently being evaluated.
     height: Cell<usize>,
 }
 
@@ -42,7 +42,7 @@ impl fmt::Debug for Activation<'_> {
     }
 }
 
-/// The variables of the enclosing macros, as a list on the stack.
+/// The variables of the enclosing macros, as a linked list on the stack.
 struct Scope<'s, 'a> {
     program: &'a Program,
     local: Val<'a>,
@@ -72,7 +72,8 @@ fn truth(outcome: Outcome<'_>) -> Outcome<'_, bool> {
     }
 }
 
-/// `||` or `&&` over `count` terms. A deciding term wins over an error in any other term.
+/// Evaluates `||` or `&&` over `count` terms. A term that decides the result overrides an error in
+/// any other term.
 fn decide<'a>(
     deciding: bool,
     count: usize,
@@ -83,6 +84,7 @@ fn decide<'a>(
         match truth(term(index)) {
             Ok(value) if value == deciding => return Ok(Val::Bool(deciding)),
             Ok(_) => {}
+            // A later term cannot override an exceeded limit.
             Err(Fault::Limit) => return Err(Fault::Limit),
             Err(fault) => failure = failure.or(Some(fault)),
         }
@@ -91,7 +93,8 @@ fn decide<'a>(
 }
 
 impl<'a> Activation<'a> {
-    /// `inputs` and `variables` have the order in which the [`Env`](crate::Env) declared them.
+    /// Creates an activation. `inputs` and `variables` must be in the order in which the
+    /// [`Env`](crate::Env) declared them.
     pub fn new(arena: &'a Arena, inputs: &'a [Input<'a>], variables: &'a [Variable]) -> Self {
         let values = vec![Cell::new(None); variables.len()];
         Self {
@@ -104,13 +107,15 @@ impl<'a> Activation<'a> {
         }
     }
 
-    /// Like [`Program::eval`]. The budget also pays for the variables that run for the first time.
+    /// Like [`Program::eval`]. Variables that are evaluated for the first time are also charged to
+    /// the budget.
     pub fn eval(&self, program: &'a Program, budget: &mut u64) -> Result<Value, Error> {
         self.budget.set(Some(*budget));
         let (result, cost) = self.meter.measure(|| match self.start(program)? {
             Val::Bool(value) => Ok(Value::Bool(value)),
             value => value.to_json(&self.meter, None, 0),
         });
+        // Charge before looking at the result, because a failed evaluation also costs budget.
         let rest = self.spend(cost);
         *budget = rest.unwrap_or(0);
         rest.ok_or(Error::OutOfBudget)?;
@@ -217,6 +222,7 @@ impl<'a> Activation<'a> {
         let program = program
             .as_ref()
             .map_err(|error| fault!(m, "composited variable {name:?} fails to compile: {error}"))?;
+        // Variables can refer to each other, so limit their combined height to protect the stack.
         let height = self.height.get();
         if height + program.height > HEIGHT_MAX {
             return Err(Fault::Failed("variables are nested too deeply"));
@@ -237,6 +243,7 @@ impl<'a> Activation<'a> {
             ),
             Fault::Limit => Fault::Limit,
         });
+        // Cache failures too, so that a variable never runs twice.
         self.values[index].set(Some(outcome));
         outcome
     }
@@ -277,7 +284,7 @@ impl<'a> Activation<'a> {
         (function.run)(&self.meter, arguments)
     }
 
-    /// The value of an item or an entry; `None` if it is optional and absent.
+    /// Evaluates a list item or map value. Returns `None` if it is optional and absent.
     fn part(
         &self,
         node: &'a Node,
@@ -339,7 +346,7 @@ impl<'a> Activation<'a> {
             Val::List(list) => list.at(m, index).map(|item| (Val::Int(index as i64), item)),
             _ => Ok(entries[index]),
         };
-        // The checker reserves two variables for every loop. A loop with one variable names the
+        // The checker reserves two variables for every loop. A loop with one variable uses the
         // inner one.
         let step = |index: usize| {
             let (key, value) = entry(index)?;
@@ -394,7 +401,7 @@ impl<'a> Activation<'a> {
     }
 }
 
-/// The value of a macro from the keys and results of its steps.
+/// Builds a macro's result from the keys and results of its iterations.
 fn finish<'a>(m: &Meter<'a>, kind: Macro, results: Vec<(Val<'a>, Val<'a>)>) -> Outcome<'a> {
     match kind {
         Macro::ExistsOne => Ok(Val::Bool(results.len() == 1)),
@@ -409,6 +416,7 @@ fn finish<'a>(m: &Meter<'a>, kind: Macro, results: Vec<(Val<'a>, Val<'a>)>) -> O
                 entries.extend(map.entries(m)?);
                 m.fits(size_of_val(&entries[..]))?;
             }
+            // Building the map merges duplicate keys, so a smaller map reveals a duplicate.
             let count = entries.len();
             let map = Map::build(m, entries, Type::UNTYPED)?;
             if map.len() == count {

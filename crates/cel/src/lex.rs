@@ -22,11 +22,11 @@ pub(crate) enum Class {
 pub(crate) struct Token<'s> {
     pub(crate) class: Class,
     pub(crate) text: &'s str,
-    /// The offset in the source, in bytes.
+    /// The byte offset in the source.
     pub(crate) at: usize,
 }
 
-/// All tokens. The last token is [`Class::End`].
+/// Splits the source into tokens. The last token is always [`Class::End`].
 pub(crate) fn tokens(source: &str) -> Result<Vec<Token<'_>>, Issue> {
     let mut tokens = Vec::new();
     let mut rest = source;
@@ -61,7 +61,8 @@ pub(crate) fn tokens(source: &str) -> Result<Vec<Token<'_>>, Issue> {
     }
 }
 
-/// The first token and its length, or the length of the text that is no token.
+/// Returns the first token and its length. On failure, returns the length of the unrecognized
+/// input.
 fn next(text: &str) -> Result<(Class, usize), usize> {
     match text.as_bytes() {
         [b'\'' | b'"', ..] => quoted(text, 0),
@@ -126,7 +127,7 @@ fn number(bytes: &[u8]) -> (Class, usize) {
     }
 }
 
-/// A string or bytes after `prefix` letters.
+/// Reads a string or bytes literal whose opening quote follows `prefix` letters.
 fn quoted(text: &str, prefix: usize) -> Result<(Class, usize), usize> {
     let (letters, rest) = text.split_at(prefix);
     let is_raw = letters.contains(['r', 'R']);
@@ -143,6 +144,7 @@ fn quoted(text: &str, prefix: usize) -> Result<(Class, usize), usize> {
         match bytes[at..] {
             [] => return Err(at),
             [b'\n' | b'\r', ..] if quote.len() == 1 => return Err(at + 1),
+            // Normalize both `\r\n` and `\r` to `\n`.
             [b'\r', b'\n', ..] => {}
             [b'\r', ..] => value.push(b'\n'),
             [b'\\', ..] if !is_raw => {
@@ -160,7 +162,7 @@ fn quoted(text: &str, prefix: usize) -> Result<(Class, usize), usize> {
     Ok((class, at + quote.len()))
 }
 
-/// Decodes the text after a backslash into `value`, and returns the length of that text.
+/// Decodes the escape sequence after a backslash into `value` and returns its length.
 fn escape(text: &str, is_bytes: bool, value: &mut Vec<u8>) -> Option<usize> {
     let (start, end, radix) = match text.bytes().next()? {
         b'x' | b'X' => (1, 3, 16),
@@ -175,6 +177,7 @@ fn escape(text: &str, is_bytes: bool, value: &mut Vec<u8>) -> Option<usize> {
             return Some(1);
         }
     };
+    // `from_str_radix` accepts a leading `+`, which is not valid in an escape.
     let code = u32::from_str_radix(
         text.get(start..end)
             .filter(|digits| !digits.starts_with('+'))?,

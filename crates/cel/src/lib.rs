@@ -1,10 +1,10 @@
-//! The Common Expression Language (CEL) as Kubernetes 1.36 has it: its libraries, its type check,
-//! its costs and its messages.
+//! The Common Expression Language (CEL) as implemented in Kubernetes 1.36, including its libraries,
+//! type checking, costs and messages.
 //!
-//! An [`Env`] declares variables and compiles an expression into a [`Program`]. The program runs
-//! over `serde_json` values and does not copy them. The same inputs give the same result and the
-//! same cost: a loop visits a map in the order of its keys. This crate knows no store and no
-//! request. `docs/reference/cel.md` lists the functions and the limits.
+//! An [`Env`] declares variables and compiles an expression into a [`Program`]. The program runs on
+//! `serde_json` values without copying them. The same inputs always give the same result and cost,
+//! because loops visit a map in key order. This crate does not depend on the store or on requests.
+//! `docs/reference/cel.md` lists the functions and limits.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -36,7 +36,7 @@ pub use parse::is_identifier;
 pub use pattern::Pattern;
 pub use types::Type;
 
-/// The cost of one evaluation at most.
+/// The maximum cost of one evaluation.
 pub const CALL_COST_MAX: u64 = 1_000_000;
 /// The budget for all rules of one custom resource, or for one binding of a policy.
 pub const BUDGET: u64 = 10_000_000;
@@ -47,7 +47,7 @@ pub const MATCH_CONDITIONS_BUDGET: u64 = 2_500_000;
 #[derive(Clone, Debug, Default)]
 pub struct Env {
     inputs: Arc<[Declaration]>,
-    /// The fields of `variables`; `None` where that name is undeclared.
+    /// The fields of `variables`, or `None` if that name is not declared.
     composed: Option<Composed>,
     has_initialisers: bool,
     has_bind: bool,
@@ -63,7 +63,8 @@ struct Declaration {
 
 #[derive(Clone, Debug, Default)]
 struct Composed {
-    /// The position and the type. A later variable hides an earlier one of its name.
+    /// Each variable's position and type. A later variable shadows an earlier one with the same
+    /// name.
     by_name: BTreeMap<String, (usize, Type)>,
     count: usize,
 }
@@ -72,18 +73,19 @@ struct Composed {
 #[derive(Debug)]
 pub struct Variable {
     name: String,
-    /// If it does not compile, each expression that reads the variable fails.
+    /// The compiled expression. If compilation failed, every expression that reads the variable
+    /// fails.
     pub program: Result<Program, CompileError>,
 }
 
 impl Env {
-    /// An environment with all functions and no variable.
+    /// Creates an environment with all functions and no variables.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Declares the next input, or changes the type of a declared one. Cost estimates take their
-    /// bounds from the first input.
+    /// Declares the next input, or changes the type of an existing one. Cost estimates take their
+    /// size limits from the first input.
     #[must_use]
     pub fn variable(self, name: &'static str, of: Type) -> Self {
         let mut inputs = self.inputs.to_vec();
@@ -107,7 +109,7 @@ impl Env {
         }
     }
 
-    /// Allows `cel.bind(name, value, expression)`, for the selectors of devices.
+    /// Allows `cel.bind(name, value, expression)`, for device selectors.
     #[must_use]
     pub fn with_bind(self) -> Self {
         Self {
@@ -116,8 +118,8 @@ impl Env {
         }
     }
 
-    /// Leaves the check of a pattern with wide classes to the evaluation, which has a budget. For
-    /// expressions of untrusted users.
+    /// Defers compiling patterns with large character classes until evaluation, which has a budget.
+    /// Use this for expressions from untrusted users.
     #[must_use]
     pub fn deferring_costly_patterns(self) -> Self {
         Self {
@@ -126,7 +128,7 @@ impl Env {
         }
     }
 
-    /// Declares `variables`, without a field until [`Env::compose`] adds one.
+    /// Declares `variables`, which has no fields until [`Env::compose`] adds them.
     #[must_use]
     pub fn with_variables(self) -> Self {
         Self {
@@ -135,10 +137,10 @@ impl Env {
         }
     }
 
-    /// Compiles an expression and declares it as `variables.<name>`. An [`Activation`] needs all
-    /// results, in their order.
+    /// Compiles an expression and declares it as `variables.<name>`. Pass all results to the
+    /// [`Activation`], in order.
     pub fn compose(&mut self, name: &str, source: &str) -> Variable {
-        /// Kubernetes keeps only the types of scalars, lists and maps for a variable.
+        /// Kubernetes only keeps a variable's type if it is a scalar, list or map.
         fn published(of: &Type) -> Type {
             match of.kind {
                 types::Kind::Object(_)
@@ -173,12 +175,13 @@ impl Env {
 /// The value of a declared variable.
 #[derive(Clone, Copy)]
 pub enum Input<'a> {
-    /// A value that the declared type interprets: formats, list types, escaped names. An optional
-    /// variable gets `optional.of(..)`.
+    /// A value that is interpreted according to the declared type, including its formats, list
+    /// types and escaped names. An optional variable gets `optional.of(..)`.
     Json(&'a Value),
     /// A value as plain JSON, regardless of the declared type.
     Dynamic(&'a Value),
-    /// No value. An optional variable gets `optional.none()`; to read another variable is an error.
+    /// No value. An optional variable gets `optional.none()`, and reading any other variable is an
+    /// error.
     Absent,
     /// An authorizer. With an AdmissionRequest, the value is a check for the resource of that
     /// request.
@@ -212,7 +215,7 @@ impl Program {
         &self.result
     }
 
-    /// Whether the expression names an input. A rule that uses `oldSelf` is a transition rule.
+    /// Whether the expression refers to an input. A rule that uses `oldSelf` is a transition rule.
     pub fn uses(&self, variable: &str) -> bool {
         self.inputs
             .iter()
@@ -220,15 +223,15 @@ impl Program {
             .any(|(input, used)| *used && input.name == variable)
     }
 
-    /// The estimated cost of one evaluation at most. It saturates at `u64::MAX`.
+    /// The estimated maximum cost of one evaluation. It saturates at `u64::MAX`.
     pub fn cost_max(&self) -> u64 {
         self.cost_max
     }
 
-    /// Evaluates the expression with `inputs` in the order of their declarations, and subtracts the
-    /// cost from `budget`.
+    /// Evaluates the expression and subtracts its cost from `budget`. `inputs` must be in
+    /// declaration order.
     ///
-    /// A result without a form in JSON, such as a quantity, is an error.
+    /// A result that has no JSON form, such as a quantity, is an error.
     pub fn eval(&self, inputs: &[Input<'_>], budget: &mut u64) -> Result<Value, Error> {
         Activation::new(&Arena::default(), inputs, &[]).eval(self, budget)
     }

@@ -1,5 +1,5 @@
-//! The table of functions. A row has a function's signatures, its price and its code; the first
-//! compilation reads the signatures.
+//! The function table. Each row holds a function's signatures, cost and implementation. The
+//! signatures are parsed during the first compilation.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -10,8 +10,8 @@ use crate::meter::{Meter, Outcome};
 use crate::types::{Kind, OPAQUE};
 use crate::value::Val;
 
-/// Defines `FUNCTIONS`. Each row is `name, signatures, cost { arguments => result, .. }`; other
-/// arguments are `no such overload`.
+/// Defines `FUNCTIONS`. Each row is `name, signatures, cost { arguments => result, .. }`. Arguments
+/// that match no pattern fail with `no such overload`.
 macro_rules! functions {
     ($m:ident; $($name:literal, $signatures:expr, $cost:ident { $($arguments:pat $(if $guard:expr)? => $result:expr),* $(,)? })*) => {
         pub(super) static FUNCTIONS: &[$crate::library::Function] = &[$($crate::library::Function {
@@ -45,16 +45,16 @@ pub(crate) mod url;
 #[derive(Debug)]
 pub(crate) struct Function {
     pub(crate) name: &'static str,
-    /// Overloads between semicolons: `(int, int) bool`, or `string.(int) bool` for a method. `A`
-    /// and `B` are type parameters. `T: int uint: ..` repeats an overload with each of these types
-    /// for `T`; `ordered` stands for all types with an order.
+    /// The overloads, separated by semicolons: `(int, int) bool`, or `string.(int) bool` for a
+    /// method. `A` and `B` are type parameters. `T: int uint: ..` repeats an overload with each of
+    /// these types as `T`, and `ordered` stands for all orderable types.
     signatures: &'static str,
     pub(crate) cost: Cost,
     pub(crate) run: for<'a> fn(&Meter<'a>, &[Val<'a>]) -> Outcome<'a>,
 }
 
 impl Function {
-    /// The arguments of `replace`, with the receiver.
+    /// The largest number of arguments, including the receiver. `replace` takes this many.
     pub(crate) const ARGUMENTS_MAX: usize = 4;
 }
 
@@ -106,6 +106,8 @@ fn overloads(signatures: &str) -> Vec<Overload> {
             .and_then(|rest| rest.split_once(": "))
             .unwrap_or(("T", text));
         for text in choices.split(' ').map(|choice| text.replace('T', choice)) {
+            // Punctuation can be ignored, because each type constructor takes a fixed number of
+            // arguments. The last type is the result.
             let words = || {
                 text.split(|c: char| !c.is_ascii_alphabetic())
                     .filter(|word| !word.is_empty())

@@ -1,5 +1,5 @@
-//! The accounts of an evaluation: Kubernetes' cost, the real work, and memory. Every loop and
-//! allocation passes through here.
+//! Meters an evaluation's Kubernetes cost, its actual work and its memory. Every loop and
+//! allocation goes through this module.
 
 use std::cell::Cell;
 use std::fmt;
@@ -9,22 +9,23 @@ use bumpalo::Bump;
 use crate::value::{List, Val};
 use crate::{Authorizer, CALL_COST_MAX, Type};
 
-/// The bytes that the values of one activation take at most: twenty times the largest request.
+/// The memory limit for the values of one activation, which is about twenty times the largest
+/// request.
 const MEMORY_MAX: usize = 64 << 20;
-/// Kubernetes' cost ignores some work, such as the depth of a comparison. So this many steps also
-/// count as one unit of cost.
+/// The number of steps that count as one unit of cost. Steps cover the work that Kubernetes' cost
+/// ignores, such as the depth of a comparison.
 const STEPS_PER_COST: u64 = 8;
-/// To read or copy this many bytes is one step.
+/// Reading or copying this many bytes counts as one step.
 pub(crate) const BYTES_PER_STEP: usize = 32;
 
-/// The reason why an expression has no value.
+/// The reason why an expression failed.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Fault<'a> {
-    /// An error of the language, which `&&` and `||` may absorb.
+    /// A CEL error, which `&&` and `||` may absorb.
     Failed(&'a str),
-    /// An operator or a function got values of the wrong types. It may be absorbed too.
+    /// An operator or function was called with the wrong types. This may also be absorbed.
     NoOverload,
-    /// A limit ends the evaluation.
+    /// A limit was exceeded, which aborts the evaluation.
     Limit,
 }
 
@@ -51,7 +52,7 @@ impl<'a> Meter<'a> {
         }
     }
 
-    /// Runs one program on accounts of its own, and returns its cost too.
+    /// Runs one program with fresh cost and step counters, and returns its result and cost.
     pub(crate) fn measure<T>(&self, run: impl FnOnce() -> T) -> (T, u64) {
         let cost = self.cost.take();
         let steps = self.steps.take();
@@ -60,7 +61,8 @@ impl<'a> Meter<'a> {
             .cost
             .replace(cost)
             .max(self.steps.replace(steps) / STEPS_PER_COST);
-        // A call that exceeds the limit does not run, so the budget does not pay its whole price.
+        // A call that would exceed the limit never runs, so the budget is not charged its full
+        // cost.
         (result, spent.min(CALL_COST_MAX))
     }
 
@@ -83,8 +85,8 @@ impl<'a> Meter<'a> {
         }
     }
 
-    /// Fails unless this many further bytes fit. A function asks before it builds a value that may
-    /// outgrow its arguments.
+    /// Fails unless this many more bytes fit within the memory limit. Functions call this before
+    /// building a value that may be larger than their arguments.
     pub(crate) fn fits(&self, bytes: usize) -> Outcome<'a, ()> {
         if self.bytes.get().saturating_add(bytes) > MEMORY_MAX {
             self.charge(CALL_COST_MAX + 1)
@@ -125,7 +127,7 @@ impl<'a> Meter<'a> {
         )))
     }
 
-    /// Collects values, and stops when they no longer fit.
+    /// Collects values, failing as soon as they exceed the memory limit.
     pub(crate) fn gather(
         &self,
         items: &mut dyn Iterator<Item = Outcome<'a>>,
@@ -150,7 +152,7 @@ impl<'a> Meter<'a> {
     }
 }
 
-/// An error of the language with a formatted message.
+/// Creates a CEL error with a formatted message.
 macro_rules! fault {
     ($meter:expr, $($message:tt)*) => { $meter.fault(format_args!($($message)*)) };
 }

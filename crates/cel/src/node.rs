@@ -1,5 +1,5 @@
-//! The checked tree that the evaluator walks: names are indexes, functions are resolved, and macros
-//! are nodes.
+//! The checked tree that the evaluator walks. Names have become indexes, functions are resolved,
+//! and macros have their own nodes.
 
 use std::sync::Arc;
 
@@ -35,21 +35,23 @@ pub(crate) enum Node {
     Input(usize),
     /// A policy's `variables.name`, by its position.
     Composed(usize),
-    /// A macro's variable; 0 is the innermost.
+    /// A macro's variable, where 0 is the innermost.
     Local(usize),
     Select(Box<Select>),
     Call(&'static Function, Cost, Box<[Node]>),
-    /// `||` with `true`, `&&` with `false`: the value that decides the result.
+    /// `||` if the flag is `true`, and `&&` otherwise. The flag is the value that decides the
+    /// result.
     Logic(bool, Box<[Node]>),
     Conditional(Box<[Node]>),
-    /// `or`, or with `true` `orValue`. The second operand runs only if the first has no value.
+    /// `orValue` if the flag is `true`, and `or` otherwise. The second operand is evaluated only if
+    /// the first has no value.
     Alternative(bool, Box<[Node]>),
-    /// `in` over a constant list, which needs no list at run time.
+    /// `in` with a constant list, which avoids building the list at run time.
     OneOf(Box<Node>, Box<[Node]>),
     List(Box<Aggregate>),
     /// A map or an object.
     Map(Box<Aggregate>),
-    /// `cel.bind`: the value of a variable, and the expression that sees it.
+    /// `cel.bind`, with the variable's value and the expression in which it is visible.
     Bind(Box<[Node; 2]>),
     Macro(Box<Comprehension>),
 }
@@ -86,13 +88,14 @@ pub(crate) enum Access {
 
 #[derive(Debug)]
 pub(crate) struct Aggregate {
-    /// Items, or keys and values in turn.
+    /// List items, or alternating keys and values.
     pub(crate) operands: Box<[Node]>,
     /// For each item or pair: whether its value is an optional.
     pub(crate) optional: Box<[bool]>,
     /// The type of an object, otherwise `dyn`.
     pub(crate) of: Type,
-    /// Zero for a constant, which Kubernetes does not charge.
+    /// The cost of building the value. It is zero for a constant, which Kubernetes does not charge
+    /// for.
     pub(crate) cost: u64,
 }
 

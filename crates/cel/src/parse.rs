@@ -1,16 +1,16 @@
-//! Parses tokens into a syntax tree of bounded height. Macros stay calls here.
+//! Parses tokens into a syntax tree of limited height. Macros are still plain calls at this stage.
 //!
-//! The parser stops at the first mistake, and words it as cel-go's generated parser does.
+//! The parser stops at the first error and reports it in the words of cel-go's generated parser.
 
 use crate::error::Issue;
 use crate::lex::{Class, Token, tokens};
 use crate::node::Literal;
 use crate::value::Val;
 
-/// The height of a tree at most, so that the recursive passes fit a thread's stack. A chain of `&&`
-/// or `||` is one level.
+/// The maximum height of a tree, so that the recursive passes fit on a thread's stack. A chain of
+/// `&&` or `||` counts as one level.
 pub(crate) const HEIGHT_MAX: usize = 100;
-/// The code points of an expression at most, as in cel-go.
+/// The maximum length of an expression in code points, as in cel-go.
 const LENGTH_MAX: usize = 100_000;
 
 const RESERVED: [&str; 21] = [
@@ -41,7 +41,7 @@ pub(crate) fn is_reserved(word: &str) -> bool {
     RESERVED.contains(&word)
 }
 
-/// Whether a text can name a variable.
+/// Whether a string is a valid variable name.
 pub fn is_identifier(text: &str) -> bool {
     text.starts_with(|c: char| !c.is_ascii_digit())
         && text
@@ -54,7 +54,7 @@ pub fn is_identifier(text: &str) -> bool {
 pub(crate) struct Expr<'s> {
     pub(crate) form: Form<'s>,
     pub(crate) operands: Vec<Expr<'s>>,
-    /// The offset that an error points to, in bytes.
+    /// The byte offset that errors point to.
     pub(crate) at: usize,
     pub(crate) height: usize,
 }
@@ -68,7 +68,7 @@ pub(crate) enum Form<'s> {
     Select(&'s str),
     /// `operand.?field`
     OptionalSelect(&'s str),
-    /// A function or an operator, under cel-go's name: `_+_`.
+    /// A function or operator call. Operators use cel-go's names, such as `_+_`.
     Call(&'s str),
     /// A call whose first operand is the receiver.
     Method(&'s str),
@@ -81,7 +81,7 @@ pub(crate) enum Form<'s> {
 }
 
 impl Expr<'_> {
-    /// `a.b.c`, if the expression consists of names alone.
+    /// Returns the dotted name, such as `a.b.c`, if the expression consists only of names.
     pub(crate) fn qualified_name(&self) -> Option<String> {
         match self.form {
             Form::Identifier(name) => Some(name.to_owned()),
@@ -239,7 +239,8 @@ impl<'s> Parser<'s> {
         node(Form::Call("_?_:_"), at, vec![condition, then, otherwise])
     }
 
-    /// Every cycle of the grammar passes here, so this function bounds the parser's own recursion.
+    /// Parses binary operators by precedence. Every cycle in the grammar passes through here, so
+    /// this function also limits the parser's recursion.
     fn binary(&mut self, precedence_min: u8) -> Parsed<'s> {
         self.depth += 1;
         if self.depth > HEIGHT_MAX {
@@ -251,6 +252,8 @@ impl<'s> Parser<'s> {
         {
             let Token { text, at, .. } = *self.peek(0);
             let mut operands = vec![left];
+            // Collect a chain of `&&` or `||` into one node, so that its length does not add
+            // height.
             while (operands.len() == 1 || precedence <= 2) && self.take(text) {
                 operands.push(self.binary(precedence + 1)?);
             }
@@ -262,8 +265,11 @@ impl<'s> Parser<'s> {
 
     fn unary(&mut self) -> Parsed<'s> {
         let Token { text, at, .. } = *self.peek(0);
+        // A minus before a number belongs to the literal. Otherwise, `i64::MIN` could not be
+        // written.
         let is_operator = text == "!"
             || (text == "-" && !matches!(self.peek(1).class, Class::Int | Class::Double));
+        // Repeated operators cancel out in pairs.
         let mut is_odd = false;
         while is_operator && self.take(text) {
             is_odd = !is_odd;
@@ -339,7 +345,7 @@ impl<'s> Parser<'s> {
         node(form, at, operands)
     }
 
-    /// A list, a map, or an object of the named type.
+    /// Parses a list, a map, or an object of the named type.
     fn aggregate(&mut self, type_name: Option<String>) -> Parsed<'s> {
         let Token { text: open, at, .. } = *self.peek(0);
         let close = if open == "[" { "]" } else { "}" };

@@ -1,8 +1,8 @@
-//! Regular expressions in Go's syntax, on the `regex` crate.
+//! Regular expressions in Go's syntax, implemented with the `regex` crate.
 //!
-//! The two syntaxes differ in details that published schemas use. In Go, `\d`, `\w`, `\s` and `\b`
-//! are ASCII. A brace without a count is a literal, and a class knows neither nested classes nor
-//! set operations. This module rewrites those details.
+//! The two syntaxes differ in details that published schemas rely on. In Go, `\d`, `\w`, `\s` and
+//! `\b` are ASCII-only, a brace without a count is a literal, and classes support neither nesting
+//! nor set operations. This module translates those details.
 
 use std::fmt::Write as _;
 use std::sync::OnceLock;
@@ -10,33 +10,35 @@ use std::sync::OnceLock;
 use regex::{Regex, RegexBuilder};
 use regex_syntax::hir::{Class, Hir, HirKind};
 
-/// The bytes of a pattern at most.
+/// The maximum length of a pattern in bytes.
 const LENGTH_MAX: usize = 64 << 10;
-/// The ranges of characters in a pattern at most, with repetitions written out.
+/// The maximum number of character ranges in a pattern once repetitions are expanded.
 /// `[\p{L}\p{N}]{1,256}` has about 200,000.
 pub(crate) const WEIGHT_MAX: usize = 500_000;
-/// The count of a repetition at most, as in Go.
+/// The maximum repetition count, as in Go.
 const COUNT_MAX: u32 = 1000;
-/// The depth of groups, repetitions and classes at most, because the compiler of `regex` is
+/// The maximum nesting depth of groups, repetitions and classes. The compiler in `regex` is
 /// recursive.
 const DEPTH_MAX: u32 = 64;
 
-/// A valid regular expression. The first search compiles it, so an unused pattern takes only its
-/// text.
+/// A valid regular expression. It is compiled on the first search, so an unused pattern only stores
+/// its source.
 #[derive(Debug)]
 pub struct Pattern {
     source: Box<str>,
-    /// The ranges of characters, which the time to compile grows with.
+    /// The number of character ranges, which determines the compile time.
     pub(crate) weight: usize,
-    /// The positions, which the worst time for each byte of a search grows with.
+    /// The number of positions, which determines the worst-case search time per byte.
     pub(crate) positions: usize,
     compiled: OnceLock<Option<Regex>>,
 }
 
 impl Pattern {
-    /// Checks a pattern. The error has the form ``error parsing regexp: missing closing ): `(a` ``.
+    /// Validates a pattern. The error has the form ``error parsing regexp: missing closing ): `(a`
+    /// ``.
     pub fn new(source: &str) -> Result<Self, String> {
         let error = |reason: &str| format!("error parsing regexp: {reason}: `{source}`");
+        // Parsing can itself be expensive, so estimate the weight from the source first.
         if source.len() > LENGTH_MAX || weight_of_text(source) > WEIGHT_MAX {
             return Err(error("expression too large"));
         }
@@ -59,18 +61,18 @@ impl Pattern {
         })
     }
 
-    /// The text that [`Pattern::new`] got.
+    /// The source that was passed to [`Pattern::new`].
     pub fn source(&self) -> &str {
         &self.source
     }
 
-    /// Whether the pattern matches a part of the text.
+    /// Whether the pattern matches anywhere in `text`.
     pub fn is_match(&self, text: &str) -> bool {
         self.regex().is_some_and(|regex| regex.is_match(text))
     }
 
-    /// Never `None` in practice: `new` has parsed the same text, and its weight replaces the
-    /// library's limit on size.
+    /// Returns the compiled regex. This is never `None` in practice, because `new` has parsed the
+    /// same source and the weight limit replaces the library's size limit.
     pub(crate) fn regex(&self) -> Option<&Regex> {
         let compile = || {
             RegexBuilder::new(&translate(&self.source).ok()?)
@@ -82,8 +84,8 @@ impl Pattern {
     }
 }
 
-/// The work of the parser in units of weight, from the text alone. The parser expands each Unicode
-/// class, and under the flag `i` it visits every character of a wide class.
+/// Estimates the parser's work, in units of weight, from the source alone. The parser expands each
+/// Unicode class, and with the `i` flag it visits every character of a large class.
 pub(crate) fn weight_of_text(source: &str) -> usize {
     let count = |parts: &[&str]| {
         parts
@@ -179,15 +181,15 @@ fn translate(mut rest: &str) -> Result<String, &'static str> {
                 if flags.is_some_and(|after| !after.starts_with([':', ')', 'P', '<'])) {
                     return Err("invalid or unsupported Perl syntax");
                 }
-                // Nothing reads a group's name, and Go allows names that `regex` refuses.
+                // Drop group names. Nothing reads them, and Go allows names that `regex` rejects.
                 let name = rest.strip_prefix("?P<").or(rest.strip_prefix("?<"));
                 let after = name.map(|name| {
                     name.trim_start_matches(|c: char| c.is_ascii_alphanumeric() || c == '_')
                 });
                 let body = after.and_then(|after| after.strip_prefix('>'));
                 rest = body.unwrap_or(rest);
-                // After a bare bracket, a `?` behind a dropped name or an empty quotation would set
-                // flags that nothing has weighed.
+                // Emit `(?:` rather than `(`. Otherwise, a `?` after a dropped name or an empty
+                // `\Q\E` would set flags that the weight estimate has not seen.
                 out.push_str(if flags.is_none() || body.is_some() {
                     "(?:"
                 } else {
@@ -217,7 +219,7 @@ fn translate(mut rest: &str) -> Result<String, &'static str> {
     Ok(out)
 }
 
-/// Translates the text after a backslash. Returns whether it stands for one character.
+/// Translates the escape after a backslash. Returns whether it stands for a single character.
 fn escape(rest: &mut &str, out: &mut String) -> Result<bool, &'static str> {
     const INVALID: &str = "invalid escape sequence";
     let c = take(rest).ok_or("trailing backslash at end of expression")?;
@@ -244,6 +246,7 @@ fn escape(rest: &mut &str, out: &mut String) -> Result<bool, &'static str> {
                 out,
             );
         }
+        // Go treats a lone `\1` to `\7` as an unsupported backreference rather than as octal.
         '0'..='7' if c == '0' || rest.starts_with(|c: char| c.is_digit(8)) => {
             let mut digits = String::from(c);
             copy(
@@ -266,7 +269,7 @@ fn escape(rest: &mut &str, out: &mut String) -> Result<bool, &'static str> {
     Ok(!"dDwWsSpP".contains(c))
 }
 
-/// Translates the text after `[`.
+/// Translates a character class, starting after its `[`.
 fn class(rest: &mut &str, out: &mut String) -> Result<(), &'static str> {
     let member = |rest: &mut &str, out: &mut String| match take(rest).ok_or("missing closing ]")? {
         '\\' => escape(rest, out),
@@ -289,6 +292,7 @@ fn class(rest: &mut &str, out: &mut String) -> Result<(), &'static str> {
                 return Err("invalid escape sequence");
             }
         }
+        // Check for the end only after a member, so that a leading `]` is a literal.
         if rest.starts_with(']') {
             copy(1, rest, out);
             return Ok(());

@@ -18,7 +18,8 @@ fn run(schema: &Value, value: &Value, source: &str) -> Result<Value, String> {
         .map_err(|error| error.to_string())
 }
 
-/// Each line is a true expression, or an expression with ` ~> ` and a part of its error.
+/// Checks one case per line: either an expression that is true, or an expression followed by ` ~> `
+/// and part of its error.
 #[track_caller]
 fn check_with(schema: &Value, value: &Value, lines: &str) {
     let mut wrong = Vec::new();

@@ -1,4 +1,5 @@
-//! CEL's types. A type that comes from a schema also carries the bounds that cost estimates need.
+//! CEL's types. A type that comes from a schema also carries the size limits that cost estimates
+//! need.
 
 use std::fmt;
 use std::sync::Arc;
@@ -8,15 +9,15 @@ mod table;
 
 pub(crate) use schema::unescape;
 
-/// The type of a variable or an expression. A clone shares its parts.
+/// The type of a variable or an expression. Cloning is cheap because the parts are shared.
 ///
-/// Two types are equal if the type checker cannot tell them apart: bounds do not count.
+/// Two types are equal if the type checker cannot tell them apart. Size limits are ignored.
 #[derive(Clone, Debug)]
 pub struct Type {
     pub(crate) kind: Kind,
-    /// The schema's bound on the bytes of a string, or on the entries of a list or a map.
+    /// The schema's limit on the bytes of a string, or on the entries of a list or map.
     pub(crate) size_max: u64,
-    /// The bytes of the shortest value in JSON.
+    /// The length in bytes of the shortest JSON value of this type.
     json_min: u64,
 }
 
@@ -33,7 +34,7 @@ pub(crate) enum Kind {
     Duration,
     Timestamp,
     Type,
-    /// A type of Kubernetes' libraries, by its name.
+    /// A named type from Kubernetes' libraries.
     Opaque(&'static str),
     List(Arc<ListOf>),
     /// The key and the value.
@@ -42,16 +43,16 @@ pub(crate) enum Kind {
     Object(Arc<Object>),
     /// A type that the checker has yet to infer.
     Parameter(usize),
-    /// The type of an expression with a reported mistake. It fits everywhere, so that a mistake
-    /// appears once.
+    /// The type of an expression with a reported error. It is compatible with every type, so that
+    /// each error is reported only once.
     Error,
 }
 
 #[derive(Debug)]
 pub(crate) struct ListOf {
     pub(crate) item: Type,
-    /// The fields that identify an item of a `map` list; empty for a `set`; `None` where the order
-    /// counts.
+    /// The fields that identify an item of a `map` list. It is empty for a `set`, and `None` if
+    /// order matters.
     pub(crate) keys: Option<Vec<String>>,
 }
 
@@ -59,7 +60,7 @@ pub(crate) struct ListOf {
 pub(crate) struct Object {
     /// Empty for an object of a structural schema.
     pub(crate) name: Box<str>,
-    /// Sorted by the name in JSON.
+    /// Sorted by JSON name.
     pub(crate) fields: Box<[(Box<str>, Type)]>,
     /// Whether every field exists, with the type `dyn`.
     pub(crate) is_open: bool,
@@ -77,7 +78,7 @@ impl PartialEq for ListOf {
     }
 }
 
-/// Each node of a schema is a type of its own, even if another node has the same fields.
+/// Each node of a schema is a distinct type, even if another node has the same fields.
 impl PartialEq for Object {
     fn eq(&self, other: &Self) -> bool {
         std::ptr::eq(self, other) || (!self.name.is_empty() && self.name == other.name)
@@ -143,7 +144,7 @@ impl Type {
         Self::new(Kind::Optional(Arc::new(self)))
     }
 
-    /// An object with these fields, by their names in JSON.
+    /// Creates an object type from fields with their JSON names.
     pub fn object(name: &str, mut fields: Vec<(&str, Self)>) -> Self {
         fields.sort_by_key(|(name, _)| *name);
         let fields = fields
@@ -188,7 +189,7 @@ impl Type {
         matches!(self.kind, Kind::String | Kind::Bytes)
     }
 
-    /// The types between the parentheses of this type's name.
+    /// The type's arguments, such as `K` and `V` in `map(K, V)`.
     pub(crate) fn arguments(&self) -> &[Self] {
         match &self.kind {
             Kind::List(list) => std::slice::from_ref(&list.item),

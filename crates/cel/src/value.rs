@@ -1,5 +1,4 @@
-//! Values at run time. A value borrows from the input's JSON, from the program or from the arena,
-//! and owns nothing.
+//! Runtime values. A value owns nothing: it borrows from the input JSON, the program or the arena.
 
 use std::cmp::Ordering;
 use std::net::IpAddr;
@@ -17,7 +16,7 @@ use crate::meter::{BYTES_PER_STEP, Fault, Meter, Outcome, fault};
 use crate::types::{self, Kind, unescape};
 use crate::{Check, Pattern, Type};
 
-/// Functions follow nested values to this depth, which is more than a stored object has.
+/// The maximum depth to which functions follow nested values. Stored objects are never this deep.
 const DEPTH_MAX: usize = 128;
 
 #[derive(Clone, Copy, Debug)]
@@ -31,7 +30,7 @@ pub(crate) enum Val<'a> {
     Bytes(&'a [u8]),
     /// Nanoseconds.
     Duration(i64),
-    /// The time in UTC, and the offset in minutes that `string` writes it with.
+    /// The time in UTC, and the offset in minutes with which `string()` formats it.
     Timestamp(DateTime, i16),
     Type(&'a str),
     List(List<'a>),
@@ -39,7 +38,7 @@ pub(crate) enum Val<'a> {
     Optional(Option<&'a Val<'a>>),
     Pattern(&'a Pattern),
     Quantity(&'a crate::library::quantity::Amount),
-    /// The text of a valid version.
+    /// The source string of a valid version.
     Semver(&'a str),
     Url(&'a Url<'a>),
     Ip(IpAddr),
@@ -47,7 +46,7 @@ pub(crate) enum Val<'a> {
     /// A named format.
     Format(&'a str),
     Check(Stage, &'a Check<'a>),
-    /// Whether the authorizer allows, and its reason.
+    /// Whether the authorizer allowed the action, and its reason.
     Decision(bool, &'a str),
 }
 
@@ -66,7 +65,7 @@ pub(crate) enum Map<'a> {
     Built(&'a [(Val<'a>, Val<'a>)], &'a Type),
 }
 
-/// The depth of a value's parts.
+/// Returns the depth of a value's children, or fails if that exceeds the limit.
 pub(crate) fn deeper(depth: usize) -> Outcome<'static, usize> {
     if depth < DEPTH_MAX {
         Ok(depth + 1)
@@ -76,7 +75,7 @@ pub(crate) fn deeper(depth: usize) -> Outcome<'static, usize> {
 }
 
 impl<'a> Val<'a> {
-    /// Reads one level of JSON as its schema says.
+    /// Converts one level of JSON according to its schema.
     pub(crate) fn of_json(m: &Meter<'a>, json: &'a Value, of: &'a Type) -> Outcome<'a> {
         Ok(match (json, &of.kind) {
             (Value::Null, _) => Self::Null,
@@ -144,7 +143,7 @@ impl<'a> Val<'a> {
         }
     }
 
-    /// Code points, bytes or entries; 1 for a value without a size.
+    /// The number of code points, bytes or entries, or 1 for a value without a size.
     pub(crate) fn size(self) -> u64 {
         (match self {
             Self::Str(text) => text.chars().count(),
@@ -156,7 +155,7 @@ impl<'a> Val<'a> {
         }) as u64
     }
 
-    /// The steps that it takes to read a scalar once.
+    /// The number of steps that it takes to read a scalar once.
     pub(crate) fn steps(self) -> usize {
         match self {
             Self::Str(text) => text.len() / BYTES_PER_STEP,
@@ -167,15 +166,15 @@ impl<'a> Val<'a> {
         }
     }
 
-    /// The value as JSON. `path` is the type name that an `Object` initialiser must have here,
-    /// inside another initialiser.
+    /// Converts the value to JSON. Inside an `Object` initializer, `path` is the type name that a
+    /// nested initializer must have.
     pub(crate) fn to_json(
         self,
         m: &Meter<'a>,
         path: Option<&str>,
         depth: usize,
     ) -> Outcome<'a, Value> {
-        /// The bytes of the smallest node of a `serde_json::Map`.
+        /// The size in bytes of the smallest node of a `serde_json::Map`.
         const MAP_BYTES: usize = 640;
         m.reserve(size_of::<Value>() + self.steps() * BYTES_PER_STEP)?;
         Ok(match self {
@@ -247,7 +246,7 @@ impl<'a> List<'a> {
         of
     }
 
-    /// The item at an index below `len`.
+    /// Returns the item at `index`, which must be less than `len`.
     pub(crate) fn at(self, m: &Meter<'a>, index: usize) -> Outcome<'a> {
         m.work(1)?;
         match self {
@@ -264,7 +263,7 @@ impl<'a> List<'a> {
 }
 
 impl<'a> Map<'a> {
-    /// A map of these entries. Of two entries with equal keys the later one stays.
+    /// Builds a map from entries. If two keys are equal, the later entry wins.
     pub(crate) fn build(
         m: &Meter<'a>,
         mut entries: Vec<(Val<'a>, Val<'a>)>,
@@ -276,6 +275,8 @@ impl<'a> Map<'a> {
             }
             m.work((1 + key.steps()) * entries.len().ilog2() as usize)?;
         }
+        // The sort is stable and `dedup_by` keeps the first duplicate, so reversing makes the last
+        // entry win.
         entries.reverse();
         sort_by_first(&mut entries);
         entries.dedup_by(|a, b| order_of_keys(a.0, b.0) == Ordering::Equal);
@@ -289,7 +290,7 @@ impl<'a> Map<'a> {
         }
     }
 
-    /// The type's name, for the result of an initialiser.
+    /// The type name, if the map is the result of an initializer.
     pub(crate) fn object_name(self) -> Option<&'a str> {
         match self {
             Self::Built(
@@ -360,8 +361,7 @@ impl<'a> Map<'a> {
         }
     }
 
-    /// All entries in the order of their keys, with the fields that a schema preserves but does not
-    /// know.
+    /// Returns all entries in key order, including unknown fields that the schema preserves.
     pub(crate) fn entries(self, m: &Meter<'a>) -> Outcome<'a, Vec<(Val<'a>, Val<'a>)>> {
         m.work(2 * self.len())?;
         match self {
@@ -375,7 +375,8 @@ impl<'a> Map<'a> {
                         .unwrap_or(Type::UNTYPED);
                     entries.push((Val::Str(key), Val::of_json(m, value, of)?));
                 }
-                // An embedding program may turn on serde_json's feature `preserve_order`.
+                // Sort explicitly, because an embedding program may enable serde_json's
+                // `preserve_order`.
                 sort_by_first(&mut entries);
                 Ok(entries)
             }
@@ -383,7 +384,7 @@ impl<'a> Map<'a> {
     }
 }
 
-/// A stable sort.
+/// Sorts pairs stably by their first value.
 pub(crate) fn sort_by_first(pairs: &mut [(Val<'_>, Val<'_>)]) {
     pairs.sort_by(|a, b| order_of_keys(a.0, b.0));
 }

@@ -1,4 +1,4 @@
-//! The arguments.
+//! The command-line arguments. Doc comments on commands and options are the text of `--help`.
 
 pub(crate) mod envtest;
 mod everyday;
@@ -18,14 +18,13 @@ pub(crate) use volume::{Claim, Volume};
 #[derive(Debug, Parser)]
 #[command(name = "coracle", version, arg_required_else_help = true)]
 pub(crate) struct Args {
-    /// The format of Coracle's own log; RUST_LOG selects its lines
+    /// The format of Coracle's own log. Set RUST_LOG to filter it
     #[arg(long, global = true, value_enum, default_value_t = LogFormat::Text)]
     pub(crate) log_format: LogFormat,
     #[command(subcommand)]
     pub(crate) command: Command,
 }
 
-/// How log lines look.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum LogFormat {
     Text,
@@ -42,16 +41,16 @@ pub(crate) enum Command {
     Token(Token),
     /// Stop Coracle on this machine and keep its state
     Down(Down),
-    /// Run the cluster as a systemd service
+    /// Run the cluster as a service that starts automatically
     #[command(subcommand)]
     Service(Service),
     /// Serve a WebAssembly file or an image, and print its address
     Run(Run),
-    /// Apply manifests to a running cluster, after a check of all their objects
+    /// Validate manifests and apply them to a running cluster
     Apply(Apply),
-    /// Delete the objects of manifests
+    /// Delete the objects listed in manifests
     Delete(Files),
-    /// Print the address, the authority and a short-lived token for curl
+    /// Print the server address, CA and a short-lived token for curl
     ///
     /// `eval "$(coracle credentials)"` sets CORACLE_SERVER, CORACLE_CA and CORACLE_TOKEN.
     Credentials(Credentials),
@@ -59,23 +58,23 @@ pub(crate) enum Command {
     Call(Call),
     /// List, read, write and clear the keys of WebAssembly guests
     Kv(crate::command::kv::Kv),
-    /// Show members, nodes, pods in trouble, addresses, disk and certificates
+    /// Show members, nodes, unhealthy pods, addresses, disk usage and certificates
     Status(Status),
     /// Explain why a pod, workload, Service, claim or node is unhealthy
     Why(Why),
-    /// Print the versions of this program and of the cluster
+    /// Print the client and cluster versions
     Version(Which),
     /// Print the completion script for a shell
     ///
-    /// Put `source <(coracle completion bash)` into ~/.bashrc, and likewise for zsh. In fish:
-    /// `coracle completion fish | source`.
+    /// For bash, add `source <(coracle completion bash)` to ~/.bashrc; zsh works the same way. For
+    /// fish, run `coracle completion fish | source`.
     Completion {
-        /// The shell
+        /// The shell to generate the script for
         shell: Shell,
     },
-    /// Write the man pages into a folder
+    /// Write the man pages to a directory
     Man {
-        /// The folder, such as ~/.local/share/man/man1
+        /// The output directory, such as ~/.local/share/man/man1
         folder: PathBuf,
     },
     /// Print the names that complete a command line
@@ -85,70 +84,72 @@ pub(crate) enum Command {
     Image(Image),
     /// List, remove and promote members
     Members(Members),
-    /// Show or change the settings of the whole cluster
+    /// Show or change cluster-wide settings
     Settings(Settings),
     /// Point the kubeconfig at a member of the cluster
     Kubeconfig(Kubeconfig),
-    /// Give other users access, or revoke it
+    /// Grant or revoke access for other users
     User(User),
     /// Replace the cluster's keys, or the key that encrypts its data
     Keys(Keys),
     /// Back up and restore a cluster
     Snapshot(Snapshot),
-    /// Move the files of a claim to another node, or restore them from a backup
+    /// Move a claim's files to another node, or restore them from a backup
     #[command(subcommand)]
     Volume(Volume),
-    /// Start a new cluster from a survivor after the majority is lost
+    /// Start a new cluster from a surviving member after quorum is lost
     Recover(Recover),
-    /// Print the log of a container, earlier instances included
+    /// Print a container's log, including that of earlier instances
     Logs(Logs),
     /// Open the dashboard in the browser
     Dashboard(crate::command::dashboard::Dashboard),
-    /// Make a KUBEBUILDER_ASSETS folder in which Coracle stands in for etcd and kube-apiserver
+    /// Create a KUBEBUILDER_ASSETS directory in which Coracle replaces etcd and kube-apiserver
     ///
-    /// The command prints the folder: `KUBEBUILDER_ASSETS=$(coracle envtest bin/coracle) go test
-    /// ./...`
+    /// The command prints the directory's path: `KUBEBUILDER_ASSETS=$(coracle envtest bin/coracle)
+    /// go test ./...`
     Envtest(envtest::Envtest),
-    /// The programs of such a folder
+    /// Act as etcd or kube-apiserver in a directory created by `coracle envtest`
     #[command(hide = true)]
     StandIn(envtest::StandIn),
-    /// The privileged helper that changes the host's network when `up` may not
+    /// Run the privileged helper that configures the host network when `up` lacks permission
     #[command(hide = true)]
     #[cfg(target_os = "linux")]
     HostNetworkHelper,
 }
 
-/// Which cluster a command is about.
+/// The options that select a cluster.
 #[derive(Clone, Debug, Default, ClapArgs)]
 #[command(next_help_heading = "Which cluster")]
 pub(crate) struct Which {
-    /// The cluster's data directory, instead of the kubeconfig's context `coracle`
+    /// Select the cluster by its data directory instead of the kubeconfig context `coracle`
     #[arg(long, value_name = "DIR")]
     pub(crate) data_dir: Option<PathBuf>,
-    /// The kubeconfig file, instead of $KUBECONFIG or ~/.kube/config
+    /// The kubeconfig file to use instead of $KUBECONFIG or ~/.kube/config
     #[arg(long, value_name = "FILE")]
     pub(crate) kubeconfig: Option<PathBuf>,
 }
 
 #[derive(Debug, ClapArgs)]
 pub(crate) struct Up {
-    /// Apply this manifest, or a folder of *.yaml, *.yml and *.json, once the cluster runs
+    /// Apply this manifest, or a directory of *.yaml, *.yml and *.json files, once the cluster is
+    /// up
     #[arg(short = 'f', long = "filename", value_name = "PATH")]
     pub(crate) manifests: Vec<PathBuf>,
-    /// The address for the API and for other members; by default that of the last start, or
-    /// 127.0.0.1:6443
+    /// The address to listen on for API clients and other members. Defaults to the previous
+    /// address, or 127.0.0.1:6443
     #[arg(long, value_name = "[ADDR:]PORT", value_parser = everyday::listen)]
     pub(crate) listen: Option<SocketAddr>,
     #[command(flatten)]
     pub(crate) background: Background,
-    /// The name of this member and its node; by default the host name. Later starts keep it
+    /// The name of this member and its node, which is kept across restarts. Defaults to the host
+    /// name
     #[arg(long, value_name = "NAME")]
     pub(crate) name: Option<String>,
-    /// Notice a lost leader within 0.35 s instead of 1.2 s; set it on all members of a wired
-    /// network
+    /// Detect a failed leader within 0.35 s instead of 1.2 s. On a wired network, set this on all
+    /// members
     #[arg(long, help_heading = "Whole cluster")]
     pub(crate) lan: bool,
-    /// The feature level that the program understands.
+    /// The feature level that this binary supports.
     #[arg(skip = coracle::program::FEATURE_LEVEL)]
     pub(crate) feature_level: u32,
     /// Keep the state in memory only; it is lost when the cluster stops
@@ -160,7 +161,7 @@ pub(crate) struct Up {
     /// The maximum number of pods on the node, like the kubelet's `maxPods`
     #[arg(long, value_name = "N", default_value_t = 110, value_parser = clap::value_parser!(u32).range(1..=10_000), help_heading = "Node")]
     pub(crate) max_pods: u32,
-    /// The call stack of each WebAssembly guest, from 256Ki to 256Mi; by default 4Mi
+    /// The stack size of each WebAssembly guest, from 256Ki to 256Mi. Defaults to 4Mi
     #[arg(long, value_name = "SIZE", value_parser = bytes, help_heading = "Node")]
     pub(crate) guest_stack: Option<u64>,
     #[command(flatten)]
@@ -173,24 +174,25 @@ pub(crate) struct Up {
         help_heading = "Whole cluster"
     )]
     pub(crate) members: u64,
-    /// How long a node may be silent before it counts as lost: 2s to 1h; 50s in a new cluster
+    /// How long a node may be unresponsive before it is considered lost, from 2s to 1h. Defaults to
+    /// 50s in a new cluster
     #[arg(long, value_name = "TIME", value_parser = seconds, help_heading = "Whole cluster")]
     pub(crate) node_grace: Option<u64>,
-    /// How long pods stay bound to a lost node: up to 1d; 300s in a new cluster
+    /// How long pods stay bound to a lost node, up to 1d. Defaults to 300s in a new cluster
     #[arg(long, value_name = "TIME", value_parser = seconds, help_heading = "Whole cluster")]
     pub(crate) pod_toleration: Option<u64>,
-    /// Refuse new `externalIPs` of Services to administrators, too
+    /// Reject new `externalIPs` on Services, even from administrators
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", help_heading = "Whole cluster")]
     pub(crate) deny_service_external_ips: Option<bool>,
-    /// The Pod Security level of namespaces without their own: privileged, baseline or restricted
+    /// The default Pod Security level for namespaces: privileged, baseline or restricted
     #[arg(long, value_name = "LEVEL", help_heading = "Whole cluster")]
     pub(crate) pod_security: Option<coracle::PodSecurityLevel>,
-    /// The maximum size of all stored objects, such as 2Gi; `auto` is an eighth of the smallest
+    /// The maximum total size of stored objects, such as 2Gi. `auto` is one eighth of the smallest
     /// voter's memory
     #[arg(long, value_name = "SIZE", value_parser = quota, help_heading = "Whole cluster")]
     pub(crate) store_quota: Option<u64>,
-    /// Let administrators inject faults into the requests and watches of clients, at
-    /// /coracle/v1/faults; for tests only
+    /// Let administrators inject faults into client requests and watches through
+    /// /coracle/v1/faults. For testing only
     #[arg(long)]
     pub(crate) allow_faults: bool,
     /// Add fake nodes, which report their pods as running but run nothing
@@ -205,8 +207,7 @@ pub(crate) struct Up {
         help_heading = "Node"
     )]
     pub(crate) docker: Docker,
-    /// A file in the format of k3s' registries.yaml, with mirrors, plain HTTP and certificate
-    /// authorities
+    /// A file in the format of k3s' registries.yaml that configures mirrors, plain HTTP and CAs
     #[arg(long, value_name = "FILE", help_heading = "Node")]
     pub(crate) registries: Option<PathBuf>,
     #[command(flatten)]
@@ -217,17 +218,17 @@ pub(crate) struct Up {
     pub(crate) which: Which,
 }
 
-/// Why macOS and Windows run no containers, and what does.
+/// Explains why containers do not run on macOS and Windows, and what to do instead.
 pub(crate) const NO_CONTAINERS: &str = "Containers need a member on Linux, beside its Docker Engine: instead of Docker Desktop, run one inside WSL 2, Lima or Colima.";
 
 /// Where containers run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Docker {
-    /// On the Engine at the usual socket, where this machine is a Linux.
+    /// Use the Engine at the default socket if this machine runs Linux.
     Auto,
-    /// Nowhere.
+    /// Do not run containers.
     Off,
-    /// On the Engine at this socket.
+    /// Use the Engine at this socket.
     At(PathBuf),
 }
 
@@ -247,17 +248,17 @@ impl std::str::FromStr for Docker {
     }
 }
 
-/// What of this machine's network the node uses.
+/// The node's network options.
 #[derive(Clone, Debug, ClapArgs)]
 #[command(next_help_heading = "Network")]
 pub(crate) struct Network {
-    /// Route this machine and its containers to the addresses of Services and pods. `auto` installs
-    /// one nftables table, two iptables rules and two routes while the cluster runs. It needs
-    /// Linux, and root or Docker Engine
+    /// Make Service and pod addresses reachable from this machine and its containers. `auto`
+    /// installs one nftables table, two iptables rules and two routes while the cluster runs.
+    /// Requires Linux, and either root or Docker Engine
     #[arg(long = "host-network", value_name = "WHEN", value_enum, default_value_t = HostNetwork::Auto)]
     pub(crate) host: HostNetwork,
-    /// The address for Ingresses over HTTP: ADDR:PORT or off; by default port 80 at the address of
-    /// the node ports
+    /// Where to serve Ingresses over HTTP: ADDR:PORT or off. Defaults to port 80 on the node port
+    /// address
     #[arg(
         long,
         value_name = "WHERE",
@@ -265,7 +266,7 @@ pub(crate) struct Network {
         hide_default_value = true
     )]
     pub(crate) ingress_http: String,
-    /// The address for Ingresses over HTTPS: ADDR:PORT or off; by default port 443
+    /// Where to serve Ingresses over HTTPS: ADDR:PORT or off. Defaults to port 443
     #[arg(
         long,
         value_name = "WHERE",
@@ -273,19 +274,19 @@ pub(crate) struct Network {
         hide_default_value = true
     )]
     pub(crate) ingress_https: String,
-    /// The addresses of pods instead of 10.42.0.0/16: /8 to /20, with a /24 for each node; the
-    /// cluster keeps the range of its first start
+    /// The pod address range, from /8 to /20; each node gets a /24. Defaults to 10.42.0.0/16, and
+    /// cannot change after the first start
     #[arg(long, value_name = "ADDR/BITS", value_parser = range)]
     pub(crate) pod_range: Option<(Ipv4Addr, u8)>,
-    /// Serve the cluster's DNS at this address, too
+    /// Also serve the cluster DNS on this address
     #[arg(long, value_name = "ADDR:PORT")]
     pub(crate) dns: Option<SocketAddr>,
-    /// Ask this resolver for names outside the cluster instead of the machine's own; may be given
-    /// several times
+    /// Resolve names outside the cluster with this server instead of the machine's resolver. Can be
+    /// repeated
     #[arg(long, value_name = "ADDR:PORT")]
     pub(crate) dns_upstream: Vec<SocketAddr>,
-    /// Add a DNS name or an address to the API's certificate, besides the host name and the
-    /// machine's addresses; may be given several times
+    /// Add a DNS name or IP address to the API server's certificate, in addition to the machine's
+    /// host name and addresses. Can be repeated
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
     pub(crate) tls_san: Vec<String>,
 }
@@ -298,8 +299,8 @@ fn range(text: &str) -> Result<(Ipv4Addr, u8), String> {
 }
 
 impl Network {
-    /// Where Ingresses are served over HTTP, or HTTPS: as it was said, or at the usual port of an
-    /// address.
+    /// Parses the value of `--ingress-http` or `--ingress-https`. An empty value selects `usual`,
+    /// and `off` returns `None`.
     pub(crate) fn ingress(said: &str, usual: SocketAddr) -> Result<Option<SocketAddr>, String> {
         match said {
             "" => Ok(Some(usual)),
@@ -312,22 +313,22 @@ impl Network {
     }
 }
 
-/// Whether the machine's network is changed.
+/// Whether Coracle configures the host network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum HostNetwork {
     Auto,
     Off,
 }
 
-/// Whether, and how much, is written down of requests.
+/// The audit logging options.
 #[derive(Debug, ClapArgs)]
 #[command(next_help_heading = "Audit")]
 pub(crate) struct Audit {
-    /// Log every request to this file, as one Event of audit.k8s.io/v1 a line
+    /// Log every request to this file, as one audit.k8s.io/v1 Event per line
     #[arg(id = "audit_log", long = "audit-log", value_name = "FILE")]
     pub(crate) file: Option<PathBuf>,
-    /// A Policy of audit.k8s.io/v1 that selects the logged requests; by default the metadata of
-    /// every request
+    /// An audit.k8s.io/v1 Policy that selects what to log. By default, the metadata of every
+    /// request is logged
     #[arg(
         id = "audit_policy",
         long = "audit-policy",
@@ -358,27 +359,27 @@ pub(crate) struct Join {
     /// The address of any member of the cluster
     #[arg(value_name = "ADDR:PORT")]
     pub(crate) address: String,
-    /// The join token, from `coracle token create` on a member. An existing member needs none: it
-    /// only looks for the others at the address
+    /// The join token, from `coracle token create` on a member. An existing member needs no token,
+    /// and only uses the address to find the others
     #[arg(long, value_name = "TOKEN")]
     pub(crate) token: Option<String>,
-    /// Read the token from this file, so that `ps` does not show it; - is the standard input
+    /// Read the token from this file, or from stdin with -, so that it does not appear in `ps`
     #[arg(long, value_name = "FILE", conflicts_with = "token")]
     pub(crate) token_file: Option<PathBuf>,
-    /// Only run pods: the machine gets no vote, none of the cluster's keys, and only its own pods'
-    /// Secrets
+    /// Join as a worker, which only runs pods. It gets no vote, none of the cluster's keys, and
+    /// only the Secrets of its own pods
     #[arg(long)]
     pub(crate) worker: bool,
-    /// The address for the API and for other members; by default that of the last start, or
-    /// 0.0.0.0:6443
+    /// The address to listen on for API clients and other members. Defaults to the previous
+    /// address, or 0.0.0.0:6443
     #[arg(long, value_name = "[ADDR:]PORT", value_parser = everyday::listen)]
     pub(crate) listen: Option<SocketAddr>,
     #[command(flatten)]
     pub(crate) background: Background,
-    /// The name of this member and its node; by default the host name
+    /// The name of this member and its node. Defaults to the host name
     #[arg(long, value_name = "NAME")]
     pub(crate) name: Option<String>,
-    /// Notice a lost leader within 0.35 s instead of 1.2 s; set it if the other members have it
+    /// Detect a failed leader within 0.35 s instead of 1.2 s. Set this if the other members use it
     #[arg(long, help_heading = "Whole cluster")]
     pub(crate) lan: bool,
     /// 1 runs a node on this machine; 0 runs none
@@ -387,7 +388,7 @@ pub(crate) struct Join {
     /// The maximum number of pods on the node, like the kubelet's `maxPods`
     #[arg(long, value_name = "N", default_value_t = 110, value_parser = clap::value_parser!(u32).range(1..=10_000), help_heading = "Node")]
     pub(crate) max_pods: u32,
-    /// The call stack of each WebAssembly guest, from 256Ki to 256Mi; by default 4Mi
+    /// The stack size of each WebAssembly guest, from 256Ki to 256Mi. Defaults to 4Mi
     #[arg(long, value_name = "SIZE", value_parser = bytes, help_heading = "Node")]
     pub(crate) guest_stack: Option<u64>,
     #[command(flatten)]
@@ -401,8 +402,7 @@ pub(crate) struct Join {
         help_heading = "Node"
     )]
     pub(crate) docker: Docker,
-    /// A file in the format of k3s' registries.yaml, with mirrors, plain HTTP and certificate
-    /// authorities
+    /// A file in the format of k3s' registries.yaml that configures mirrors, plain HTTP and CAs
     #[arg(long, value_name = "FILE", help_heading = "Node")]
     pub(crate) registries: Option<PathBuf>,
     #[command(flatten)]
@@ -426,13 +426,13 @@ pub(crate) enum TokenCommand {
         /// How long the token is valid, such as 90s, 30m, 24h or 7d
         #[arg(long, value_name = "TIME", default_value = "24h", value_parser = seconds)]
         ttl: u64,
-        /// How many machines may join with the token; by default any number
+        /// How many machines may join with the token. Unlimited by default
         #[arg(long, value_name = "N")]
         uses: Option<u64>,
         /// Admit only machines that join with --worker
         #[arg(long)]
         worker: bool,
-        /// A note on the token's purpose
+        /// A description of what the token is for
         #[arg(long, value_name = "TEXT")]
         description: Option<String>,
         #[command(flatten)]
@@ -444,30 +444,30 @@ pub(crate) enum TokenCommand {
         #[command(flatten)]
         which: Which,
     },
-    /// Revoke a token; the members that joined with it stay
+    /// Revoke a token. Members that already joined with it are not affected
     #[command(alias = "delete")]
     Revoke {
-        /// The token, or its id
+        /// The token or its ID
         token: String,
         #[command(flatten)]
         which: Which,
     },
 }
 
-/// The options of a node whose machine runs short.
+/// The options for a node under resource pressure.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct Pressure {
-    /// The memory that pods cannot get, as in 512Mi; by default a quarter of the machine's or the
-    /// cgroup's, and at most 2Gi
+    /// The amount of memory to withhold from pods, such as 512Mi. Defaults to a quarter of the
+    /// machine's or cgroup's memory, up to 2Gi
     #[arg(long, value_name = "SIZE", value_parser = bytes, help_heading = "Node")]
     pub(crate) reserved_memory: Option<u64>,
-    /// When the node reports pressure and evicts pods, as in
+    /// The thresholds at which the node reports pressure and evicts pods, such as
     /// 'memory.available<200Mi,nodefs.available<5%'
     #[arg(long, value_name = "LIST", help_heading = "Node")]
     pub(crate) eviction_hard: Option<coracle::EvictionThresholds>,
 }
 
-/// The bytes of a quantity such as `512Mi`.
+/// Parses a quantity such as `512Mi` into bytes.
 fn bytes(text: &str) -> Result<u64, String> {
     let bytes = text
         .parse::<coracle::api::Quantity>()
@@ -476,7 +476,7 @@ fn bytes(text: &str) -> Result<u64, String> {
     bytes.ok_or_else(|| "a size is a quantity such as 512Mi or 2Gi".into())
 }
 
-/// A time in seconds: a number and s, m, h or d.
+/// Parses a number followed by s, m, h or d into seconds.
 fn seconds(text: &str) -> Result<u64, String> {
     let (number, factor) = match text.char_indices().last() {
         Some((at, 's')) => (&text[..at], 1),
@@ -492,7 +492,7 @@ fn seconds(text: &str) -> Result<u64, String> {
     seconds.ok_or_else(|| "a time is a number and s, m, h or d, as in 24h".into())
 }
 
-/// The store's quota in bytes, or 0 for `auto`.
+/// Parses the store quota into bytes. Returns 0 for `auto`.
 fn quota(text: &str) -> Result<u64, String> {
     if text == "auto" {
         return Ok(0);
@@ -501,6 +501,7 @@ fn quota(text: &str) -> Result<u64, String> {
         .parse::<coracle::api::Quantity>()
         .ok()
         .and_then(|size| u64::try_from(size.units()).ok());
+    // Zero is reserved for `auto`.
     bytes
         .filter(|bytes| *bytes > 0)
         .ok_or_else(|| "a size is `auto` or a quantity, as in 512Mi".into())
@@ -508,24 +509,24 @@ fn quota(text: &str) -> Result<u64, String> {
 
 #[derive(Debug, ClapArgs)]
 pub(crate) struct Settings {
-    /// How long a node may be silent before it counts as lost: 2s to 1h
+    /// How long a node may be unresponsive before it is considered lost, from 2s to 1h
     #[arg(long, value_name = "TIME", value_parser = seconds)]
     pub(crate) node_grace: Option<u64>,
-    /// How long new pods without their own toleration stay bound to a lost node: up to 1d
+    /// How long new pods without their own toleration stay bound to a lost node, up to 1d
     #[arg(long, value_name = "TIME", value_parser = seconds)]
     pub(crate) pod_toleration: Option<u64>,
-    /// How long a voter may be silent before a member without a vote replaces it: 5s to 30d
+    /// How long a voter may be unresponsive before a non-voting member replaces it, from 5s to 30d
     #[arg(long, value_name = "TIME", value_parser = seconds)]
     pub(crate) voter_silence: Option<u64>,
-    /// Refuse new `externalIPs` of Services to administrators, too; other users always need a
-    /// ClusterRole for them
+    /// Reject new `externalIPs` on Services, even from administrators. Other users always need a
+    /// ClusterRole to set them
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub(crate) deny_service_external_ips: Option<bool>,
-    /// The Pod Security level of namespaces without their own, except kube-system: privileged,
-    /// baseline or restricted
+    /// The default Pod Security level for namespaces other than kube-system: privileged, baseline
+    /// or restricted
     #[arg(long, value_name = "LEVEL")]
     pub(crate) pod_security: Option<coracle::PodSecurityLevel>,
-    /// The maximum size of all stored objects, such as 2Gi; `auto` is an eighth of the smallest
+    /// The maximum total size of stored objects, such as 2Gi. `auto` is one eighth of the smallest
     /// voter's memory
     #[arg(long, value_name = "SIZE", value_parser = quota)]
     pub(crate) store_quota: Option<u64>,
@@ -535,10 +536,10 @@ pub(crate) struct Settings {
 
 #[derive(Debug, ClapArgs)]
 pub(crate) struct Kubeconfig {
-    /// The id, name or address of the member to use; by default the current one
+    /// The ID, name or address of the member to use. Defaults to the current one
     #[arg(long, value_name = "MEMBER")]
     pub(crate) server: Option<String>,
-    /// Print a kubeconfig with only this cluster, and change no file
+    /// Print a kubeconfig for this cluster alone instead of changing any file
     #[arg(long)]
     pub(crate) print: bool,
     #[command(flatten)]
@@ -547,13 +548,13 @@ pub(crate) struct Kubeconfig {
 
 #[derive(Debug, ClapArgs)]
 pub(crate) struct Down {
-    /// Delete the cluster's data too, with the files of its claims
+    /// Also delete the cluster's data, including the files of its claims
     #[arg(long)]
     pub(crate) delete_data: bool,
     /// Do not ask for confirmation
     #[arg(short = 'y', long)]
     pub(crate) yes: bool,
-    /// The cluster's context, where several clusters run on this machine
+    /// The kubeconfig context of the cluster to stop, if several run on this machine
     #[arg(
         long,
         value_name = "NAME",
@@ -573,24 +574,25 @@ pub(crate) struct Image {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ImageCommand {
-    /// Import an image for all nodes: a WebAssembly module or component, a Spin application, or an
-    /// archive of `docker save`
+    /// Import an image for all nodes: a WebAssembly module or component, a Spin application, or a
+    /// `docker save` archive
     Import {
-        /// The name that pods use
+        /// The image name that pods will refer to
         name: String,
         /// The .wasm or .wat file, the spin.toml, or the archive
         file: PathBuf,
         #[command(flatten)]
         which: Which,
     },
-    /// Push a WebAssembly file to a registry, as the artifact that Wasm runtimes pull; no cluster
-    /// needs to run
+    /// Push a WebAssembly file to a registry as an artifact that Wasm runtimes can pull. Does not
+    /// need a running cluster
     Push {
-        /// The name: registry, repository and tag
+        /// The image name, including registry, repository and tag
         name: String,
         /// The .wasm or .wat file
         file: PathBuf,
-        /// A file in the format of k3s' registries.yaml; logins come from Docker's configuration
+        /// A file in the format of k3s' registries.yaml. Credentials come from Docker's
+        /// configuration
         #[arg(long, value_name = "FILE")]
         registries: Option<PathBuf>,
     },
@@ -632,23 +634,24 @@ pub(crate) enum MembersCommand {
     Remove {
         #[command(flatten)]
         one: OneMember,
-        /// Do not ask, even if the member has volumes or may still run pods
+        /// Do not ask for confirmation, even if the member has volumes or may still be running pods
         #[arg(short = 'y', long, help_heading = None::<&str>)]
         yes: bool,
     },
-    /// Give a member a vote. Two voters are worse than one: the loss of either stops both
+    /// Make a member a voter. Two voters are worse than one, because losing either stops the
+    /// cluster
     Promote(OneMember),
     /// Stop a member
     Stop(OneMember),
     /// Restart a stopped member of `coracle up --members`
     Start(OneMember),
-    /// Transfer the leadership to a member
+    /// Transfer leadership to a member
     TransferLeader(OneMember),
 }
 
 #[derive(Debug, ClapArgs)]
 pub(crate) struct OneMember {
-    /// The member's id or name
+    /// The member's ID or name
     pub(crate) member: String,
     #[command(flatten)]
     pub(crate) which: Which,
@@ -664,9 +667,9 @@ pub(crate) struct User {
 pub(crate) enum UserCommand {
     /// Write a kubeconfig with a client certificate for a user
     Add(UserAdd),
-    /// Revoke all certificates of a user; a later `user add` gives a valid one
+    /// Revoke all of a user's certificates. A later `user add` issues a valid one again
     Revoke {
-        /// The user's name, exactly as the certificates have it
+        /// The user name, exactly as it appears in the certificates
         name: String,
         #[command(flatten)]
         which: Which,
@@ -675,19 +678,19 @@ pub(crate) enum UserCommand {
 
 #[derive(Debug, ClapArgs)]
 pub(crate) struct UserAdd {
-    /// The user's name, as role bindings use it
+    /// The user name that role bindings refer to
     pub(crate) name: String,
-    /// The group that the user is in
+    /// The group that the user belongs to
     #[arg(short, long)]
     pub(crate) group: Option<String>,
-    /// Make the user the admin of this namespace, which is created if needed and gets the Pod
-    /// Security level baseline
+    /// Make the user an admin of this namespace. It is created if needed and gets the baseline Pod
+    /// Security level
     #[arg(short, long, value_name = "NAME")]
     pub(crate) namespace: Option<String>,
     /// How many days the certificate is valid
     #[arg(long, value_name = "N", default_value_t = 365)]
     pub(crate) days: u32,
-    /// The file to write, instead of NAME.kubeconfig
+    /// The file to write. Defaults to NAME.kubeconfig
     #[arg(short, long, value_name = "FILE")]
     pub(crate) output: Option<PathBuf>,
     #[command(flatten)]
@@ -702,13 +705,13 @@ pub(crate) struct Keys {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum KeysCommand {
-    /// Replace the authorities, the key of ServiceAccounts and all tokens of the running cluster
+    /// Replace the CAs, the ServiceAccount signing key and all tokens of the running cluster
     ///
-    /// Run this after you have removed a lost machine. Every user's certificate and every token
-    /// ends at once. Pods keep running and get new tokens, and each member rewrites its own
+    /// Run this after removing a lost machine. All user certificates and tokens become invalid
+    /// immediately. Pods keep running and get new tokens, and each member rewrites its own
     /// kubeconfig.
     Replace {
-        /// Do not ask
+        /// Do not ask for confirmation
         #[arg(short = 'y', long, help_heading = None::<&str>)]
         yes: bool,
         #[command(flatten)]
@@ -732,20 +735,20 @@ pub(crate) struct Snapshot {
 pub(crate) enum SnapshotCommand {
     /// Save a backup of the running cluster
     ///
-    /// The file holds every object, Secrets included, and the cluster's own keys. A passphrase
-    /// encrypts it, or else the cluster's data key, which `up` keeps in the configuration directory
-    /// (`coracle/keys`). A restore needs that key or the passphrase. Keep a copy of the key apart
-    /// from the backup.
+    /// The backup contains every object, including Secrets, and the cluster's own keys. It is
+    /// encrypted with a passphrase or, by default, with the cluster's data key, which `up` keeps in
+    /// the configuration directory (`coracle/keys`). You need that key or passphrase to restore it.
+    /// Keep a copy of the key separately from the backup.
     ///
-    /// The file also holds the imported images and the files of local volumes. The command fails if
-    /// it lacks one, and keeps the file.
+    /// The backup also contains imported images and the files of local volumes. If any of them is
+    /// missing, the command fails but keeps the file.
     Save {
         /// The file to write
         file: PathBuf,
         /// Encrypt the backup with the passphrase in this file instead of the cluster's data key
         #[arg(long, value_name = "FILE")]
         passphrase_file: Option<PathBuf>,
-        /// Leave out the images and the files of volumes
+        /// Leave out images and volume files
         #[arg(long)]
         state_only: bool,
         #[command(flatten)]
@@ -753,19 +756,19 @@ pub(crate) enum SnapshotCommand {
     },
     /// Verify a backup and summarize its contents
     Inspect {
-        /// The backup
+        /// The backup file
         file: PathBuf,
         #[command(flatten)]
         key: BackupKey,
     },
     /// Create a one-member cluster from a backup, on any machine
     ///
-    /// Clients keep their kubeconfig. Their watches expire, so they list again. Never restart the
-    /// old members: they would form a second cluster with the same keys.
+    /// Clients can keep using their kubeconfig. Their watches expire, so they relist. Never restart
+    /// the old members, because they would form a second cluster with the same keys.
     Restore {
-        /// The backup
+        /// The backup file
         file: PathBuf,
-        /// The data directory to create; it gets a new key
+        /// The data directory to create, which is encrypted with a new key
         #[arg(long, value_name = "DIR")]
         data_dir: PathBuf,
         #[command(flatten)]
@@ -773,11 +776,12 @@ pub(crate) enum SnapshotCommand {
     },
 }
 
-/// What opens a backup.
+/// The key or passphrase that decrypts a backup.
 #[derive(Debug, ClapArgs)]
 #[group(multiple = false)]
 pub(crate) struct BackupKey {
-    /// The data key of the saved cluster; by default the key file's path at the time of the backup
+    /// The data key of the saved cluster. Defaults to where the key file was when the backup was
+    /// saved
     #[arg(long, value_name = "FILE")]
     pub(crate) key_file: Option<PathBuf>,
     /// A file with the passphrase that the backup was saved with
@@ -785,9 +789,9 @@ pub(crate) struct BackupKey {
     pub(crate) passphrase_file: Option<PathBuf>,
 }
 
-/// Use it only if the other voters are lost for good. Stop the survivor first. It becomes the only
-/// full member, with its whole log, and the workers stay. Writes that only the lost members had are
-/// gone. Never restart those members with their old data.
+/// Use this only if the other voters are permanently lost, and stop the surviving member first. It
+/// becomes the only full member and keeps its whole log. Workers stay in the cluster. Writes that
+/// reached only the lost members are gone. Never restart those members with their old data.
 #[derive(Debug, ClapArgs)]
 pub(crate) struct Recover {
     /// Confirm that the other members are permanently lost
@@ -799,14 +803,15 @@ pub(crate) struct Recover {
     /// The survivor's data directory
     #[arg(long, value_name = "DIR")]
     pub(crate) data_dir: Option<PathBuf>,
-    /// The surviving member, if several share the directory; by default the one with the newest log
+    /// The surviving member, if several share the directory. Defaults to the one with the newest
+    /// log
     #[arg(long, value_name = "ID")]
     pub(crate) member: Option<u64>,
 }
 
 #[derive(Debug, ClapArgs)]
 pub(crate) struct Logs {
-    /// The pod, or KIND/NAME of a workload or a Service for its pod with the most restarts
+    /// A pod name, or KIND/NAME of a workload or Service to select its pod with the most restarts
     pub(crate) pod: String,
     /// The container, if the pod has several
     #[arg(short, long)]
@@ -814,8 +819,8 @@ pub(crate) struct Logs {
     /// The namespace
     #[arg(short, long, default_value = "default")]
     pub(crate) namespace: String,
-    /// An earlier instance: `first` is the first that failed, and 1 to 5 count back from the latest
-    /// that ended
+    /// Show an earlier instance of the container: `first` is the first that failed, and 1 to 5
+    /// count back from the last that terminated
     #[arg(long, value_name = "first|1..5")]
     pub(crate) instance: Option<String>,
     /// Keep printing new lines
@@ -824,7 +829,7 @@ pub(crate) struct Logs {
     /// Begin each line with its timestamp
     #[arg(long)]
     pub(crate) timestamps: bool,
-    /// Print only this many last lines
+    /// Print only this many of the most recent lines
     #[arg(long)]
     pub(crate) tail: Option<u64>,
     #[command(flatten)]

@@ -1,5 +1,5 @@
-//! `--detach`: the program starts itself again with a file as its output, and repeats that file
-//! until the member is up.
+//! `--detach`: the CLI starts a copy of itself with its output redirected to a file, and echoes
+//! that file until the member is up.
 
 use std::ffi::OsString;
 use std::fs::{File, OpenOptions};
@@ -15,18 +15,18 @@ use crate::manifest::fingerprint;
 use crate::terminal::{interrupted, say};
 use crate::{connection, full_disk, server_file};
 
-/// The beginning of the line after which the user gets the terminal back.
+/// The start of the line that tells the foreground process to exit.
 const DETACHED: &str = "Coracle runs in the background;";
-/// The prefix of the `owner` of a cluster in memory.
+/// The `owner` prefix of an in-memory cluster.
 pub(crate) const IN_MEMORY: &str = "/memory";
-/// How often the file is read during the start.
+/// How often the output file is polled during startup.
 const INTERVAL: Duration = Duration::from_millis(25);
-/// The member empties its output file at this size, and checks the size so often.
+/// The member truncates its output file at this size, checking once per `SIZE_INTERVAL`.
 const OUTPUT_BYTES_MAX: u64 = 16 << 20;
 const SIZE_INTERVAL: Duration = Duration::from_mins(1);
 
-/// Runs `up` or `join` in a process that outlives this one. `arguments` has `--detach`; `owner`
-/// tells this cluster's output from others.
+/// Runs `up` or `join` in a process that outlives this one. `arguments` includes `--detach`, and
+/// `owner` identifies this cluster's output file.
 pub(crate) async fn start(arguments: Vec<OsString>, owner: &Path, input: Stdio) -> Result<()> {
     let path = output_path(owner)?;
     let opened = open(&path).with_context(|| format!("cannot write {}", path.display()));
@@ -52,8 +52,9 @@ pub(crate) async fn start(arguments: Vec<OsString>, owner: &Path, input: Stdio) 
     let mut failure = None;
     let mut stop = std::pin::pin!(interrupted());
     loop {
-        // The end is noted first, so that no last line is missed.
+        // Check for exit before reading, so that the child's last lines are not missed.
         let ended = child.try_wait()?;
+        // A partial line stays in `line`, and a later read completes it.
         while let Some(reader) = &mut reader
             && reader.read_line(&mut line)? > 0
             && line.ends_with('\n')
@@ -79,8 +80,8 @@ pub(crate) async fn start(arguments: Vec<OsString>, owner: &Path, input: Stdio) 
             }
             None => {}
         }
-        // The awaited line may never reach a full disk. Without a data directory nothing else shows
-        // the start's end.
+        // On a full disk the expected line may never be written, so rely on the server file
+        // instead. An in-memory cluster has no such file, so there is nothing to wait for.
         if (reader.is_none() || full_disk::is_full(&path))
             && (owner.starts_with(IN_MEMORY)
                 || server_file::read(owner).is_some_and(|server| server.pid == child.id()))
@@ -102,27 +103,29 @@ pub(crate) async fn start(arguments: Vec<OsString>, owner: &Path, input: Stdio) 
     }
 }
 
-/// Gives the user the terminal back. `down` is the command that stops this cluster.
+/// Tells the foreground process to exit. `down` is the command that stops this cluster.
 pub(crate) fn release_terminal(down: &str) {
     say(&format!("{DETACHED} `{down}` stops it."));
 }
 
-/// The folder of the output of all clusters in the background. That output has join tokens.
+/// Returns the directory for the output of all background clusters. That output contains join
+/// tokens.
 pub(crate) fn output_folder() -> Result<PathBuf> {
     Ok(connection::default_data_dir()?.with_file_name("coracle-logs"))
 }
 
-/// The file is outside the data directory, which only a successful start creates.
+/// Returns the path of a cluster's output file. It is outside the data directory, which exists only
+/// after a successful start.
 pub(crate) fn output_path(owner: &Path) -> Result<PathBuf> {
     Ok(output_folder()?
         .join(fingerprint(std::path::absolute(owner)?.as_os_str().as_encoded_bytes()) + ".log"))
 }
 
-/// The file for appending, and a reader at its end. The output has a join token, so the file is
-/// private.
+/// Opens the output file for appending, and returns it with a reader positioned at its end. The
+/// file is private because it contains a join token.
 pub(crate) fn open(path: &Path) -> std::io::Result<(File, BufReader<File>)> {
     path.parent().map_or(Ok(()), std::fs::create_dir_all)?;
-    // Otherwise the member would empty the file behind the reader.
+    // Truncate now, or the member would do so after the reader has moved to the end.
     bound(path);
     let output = private::open(OpenOptions::new().append(true), path)?;
     let mut reader = BufReader::new(File::open(path)?);
@@ -130,12 +133,12 @@ pub(crate) fn open(path: &Path) -> std::io::Result<(File, BufReader<File>)> {
     Ok((output, reader))
 }
 
-/// Runs a member without a terminal, and bounds its output file meanwhile. Under systemd it has no
-/// such file.
+/// Runs a member without a terminal while limiting the size of its output file. Under systemd there
+/// is no such file.
 pub(crate) async fn run(owner: &Path, member: impl Future<Output = Result<()>>) -> Result<()> {
     let mut member = std::pin::pin!(member);
     loop {
-        // The first look comes before the start, because a service may fail at every start.
+        // Check the size before starting too, because a service may fail on every start.
         if let Ok(path) = output_path(owner) {
             bound(&path);
         }
@@ -145,8 +148,8 @@ pub(crate) async fn run(owner: &Path, member: impl Future<Output = Result<()>>) 
     }
 }
 
-/// Empties an output file that is too large. It goes by the path, because Windows cuts no file
-/// through a handle for appending.
+/// Truncates an output file that is too large. It reopens the file, because Windows cannot truncate
+/// through an append handle.
 fn bound(path: &Path) {
     if path
         .metadata()

@@ -1,16 +1,15 @@
-//! Under `sudo`, the user is its caller, whose later commands run without it. The cluster and its
-//! data are root's.
+//! Finds the user behind `sudo`. The kubeconfig belongs to that user, whose later commands run
+//! without `sudo`, while the cluster and its data belong to root.
 
 use std::path::PathBuf;
 
-/// The programs with which `sudo` opens a root session. There the user is root, until the session
-/// ends.
+/// The commands that open a root session under `sudo`. In such a session, the user counts as root.
 #[cfg(unix)]
 const SESSIONS: [&str; 9] = [
     "sh", "ash", "bash", "dash", "fish", "ksh", "su", "tcsh", "zsh",
 ];
 
-/// The home of the user whose kubeconfig it is.
+/// Returns the home directory of the user who owns the kubeconfig.
 pub(crate) fn home() -> Option<PathBuf> {
     #[cfg(unix)]
     if let Some(user) = caller() {
@@ -19,8 +18,8 @@ pub(crate) fn home() -> Option<PathBuf> {
     dirs::home_dir()
 }
 
-/// Root's home, if this process runs under `sudo`. `sudo` may keep the caller's `HOME`, where
-/// root-owned data would be in the user's way.
+/// Returns root's home directory if this process runs under `sudo`. `sudo` may keep the caller's
+/// `HOME`, where root-owned data would get in the user's way.
 #[cfg(unix)]
 pub(crate) fn home_of_root() -> Option<PathBuf> {
     caller().and_then(|_| home_of(0))
@@ -31,7 +30,7 @@ pub(crate) fn home_of_root() -> Option<PathBuf> {
     None
 }
 
-/// The user that ran this command with `sudo`.
+/// Returns the UID of the user who ran this command with `sudo`.
 #[cfg(unix)]
 fn caller() -> Option<u32> {
     caller_in(rustix::process::geteuid().as_raw(), |name| {
@@ -46,7 +45,7 @@ fn caller_in(own: u32, variable: impl Fn(&str) -> Option<String>) -> Option<u32>
         .ok()
         .filter(|caller| own == 0 && *caller != 0)?;
     let command = variable("SUDO_COMMAND").unwrap_or_default();
-    // With arguments it is a script, or one command.
+    // A shell with arguments runs a script or a single command, not a session.
     let program = command
         .rsplit('/')
         .next()
@@ -55,7 +54,7 @@ fn caller_in(own: u32, variable: impl Fn(&str) -> Option<String>) -> Option<u32>
     (!SESSIONS.contains(&program)).then_some(caller)
 }
 
-/// A user's home, as the system knows it.
+/// Looks up a user's home directory in the system's user database.
 #[cfg(unix)]
 fn home_of(user: u32) -> Option<PathBuf> {
     nix::unistd::User::from_uid(nix::unistd::Uid::from_raw(user))

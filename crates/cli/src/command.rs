@@ -1,4 +1,4 @@
-//! The commands.
+//! Dispatches each command to its module.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -38,6 +38,7 @@ mod why;
 pub(crate) async fn run(args: Args) -> Result<()> {
     match args.command {
         Command::Up(up) => {
+            // An in-memory cluster has no data directory, so its listen address identifies it.
             let owner = if up.memory {
                 Some(format!("{}/{:?}", background::IN_MEMORY, up.listen).into())
             } else {
@@ -54,6 +55,7 @@ pub(crate) async fn run(args: Args) -> Result<()> {
         Command::StandIn(asked) => envtest::stand_in(asked).await,
         Command::Image(image) => image::run(image.command).await,
         Command::Join(join) => {
+            // With `--detach`, the background process reads the token, so it needs our stdin.
             let input = if join.token_file.as_deref() == Some(Path::new("-")) {
                 Stdio::inherit()
             } else {
@@ -94,8 +96,8 @@ pub(crate) async fn run(args: Args) -> Result<()> {
     }
 }
 
-/// Runs a member in this process, or has a process in the background run it. `owner` is `None` for
-/// the usual data directory.
+/// Runs a member in this process or in a background process. `owner` is `None` for the default data
+/// directory.
 async fn member(
     how: Background,
     owner: Option<PathBuf>,
@@ -109,6 +111,7 @@ async fn member(
     if !how.unattended {
         return background::start(std::env::args_os().skip(1).collect(), &owner, input).await;
     }
+    // This is the background process, started by `--detach` or by a service manager.
     if how.detach {
         coracle_os::process::leave_terminal().context("cannot leave the terminal's session")?;
     }

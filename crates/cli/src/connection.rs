@@ -1,5 +1,5 @@
-//! A connection to a running cluster: in the process, or over HTTPS as the kubeconfig or the data
-//! directory says.
+//! A connection to a running cluster, either in-process or over HTTPS with credentials from the
+//! kubeconfig or the data directory.
 
 mod transport;
 
@@ -29,10 +29,10 @@ use transport::{Body, HttpClient, SendError, Transport};
 
 pub(crate) use transport::Endpoint;
 
-/// macOS has other data folders, also for root.
+/// macOS uses different data directories, even for root.
 const MACOS: bool = cfg!(target_os = "macos");
-/// This program's user agent. A member without a majority answers its reads, because a person sent
-/// them.
+/// The CLI's user agent. A member without quorum still serves reads from this agent, because they
+/// come from a person.
 const AGENT: &str = concat!("coracle/", env!("CARGO_PKG_VERSION"));
 
 /// The decoded request body of an operation.
@@ -40,14 +40,14 @@ type RequestOf<O> = <<O as Operation>::Request as Payload>::Value;
 /// The decoded response body of an operation.
 type ResponseOf<O> = <<O as Operation>::Response as Payload>::Value;
 
-/// A client of a cluster: of the member that is named, and of the others where that one does not
-/// answer.
+/// A cluster client. It talks to the named member, and falls back to the others if that one is
+/// unreachable.
 #[derive(Clone)]
 pub(crate) struct Connection {
     transports: Arc<[Transport]>,
-    /// The URL of each; none in the process.
+    /// The URL of each transport. Empty for an in-process connection.
     servers: Vec<String>,
-    /// Which of them answered last.
+    /// The index of the transport that responded last.
     last: Arc<AtomicUsize>,
 }
 
@@ -66,8 +66,8 @@ pub(crate) fn default_data_dir() -> Result<PathBuf> {
     Ok(folder.join("coracle"))
 }
 
-/// Refuses a data directory whose path is not UTF-8, because the kubeconfig and the volumes record
-/// that path as text.
+/// Rejects a data directory whose path is not UTF-8, because the kubeconfig and volumes store that
+/// path as a string.
 pub(crate) fn check_data_dir(directory: &Path) -> Result<()> {
     if let Ok(directory) = std::path::absolute(directory)
         && directory.to_str().is_none()
@@ -80,7 +80,7 @@ pub(crate) fn check_data_dir(directory: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Where the keys to new data directories are kept: not with the data.
+/// Returns the directory for the keys of new data directories, which is separate from the data.
 pub(crate) fn key_dir() -> Option<PathBuf> {
     let of_root = caller::home_of_root().map(|home| {
         home.join(if MACOS {
@@ -89,8 +89,8 @@ pub(crate) fn key_dir() -> Option<PathBuf> {
             ".config"
         })
     });
-    // macOS and Windows have one folder for settings and data, so `coracle/keys` would be inside
-    // the data directory.
+    // macOS and Windows use one directory for both settings and data, so `coracle/keys` would end
+    // up inside the data directory.
     let name = if cfg!(target_os = "linux") {
         "coracle/keys"
     } else {
@@ -99,7 +99,7 @@ pub(crate) fn key_dir() -> Option<PathBuf> {
     Some(of_root.or_else(dirs::config_local_dir)?.join(name))
 }
 
-/// How to reach the member that runs on a data directory.
+/// Returns the connection details of the member that is running on a data directory, if any.
 pub(crate) fn entry_of(data_dir: &Path) -> Result<Option<Entry>> {
     let read = |name: &str| std::fs::read_to_string(data_dir.join(name));
     let Some(server) = server_file::read(data_dir) else {
@@ -116,13 +116,14 @@ pub(crate) fn entry_of(data_dir: &Path) -> Result<Option<Entry>> {
     }))
 }
 
-/// A client of the cluster that a command is about.
+/// Connects to the cluster that a command's options select.
 pub(crate) async fn connect(which: &Which) -> Result<Connection> {
     Connection::to(&entry(which).await?)
 }
 
-/// The entry of a command's cluster. A named data directory or kubeconfig comes first, then the
-/// kubeconfig's context. If that cluster does not answer, the default data directory counts.
+/// Returns the connection details of a command's cluster. An explicit data directory or kubeconfig
+/// takes precedence, followed by the default kubeconfig's context. If that cluster does not
+/// respond, falls back to the default data directory.
 pub(crate) async fn entry(which: &Which) -> Result<Entry> {
     if let Some(entry) = known_entry(which).await? {
         return Ok(entry);
@@ -141,13 +142,15 @@ pub(crate) async fn entry(which: &Which) -> Result<Entry> {
     )
 }
 
-/// [`entry`], with `None` where the files name no cluster. A damaged file is an error.
+/// Like [`entry`], but returns `None` if the files name no cluster. A corrupt file is still an
+/// error.
 pub(crate) async fn known_entry(which: &Which) -> Result<Option<Entry>> {
     if let Some(data_dir) = &which.data_dir {
         return entry_of(data_dir);
     }
     let path = kubeconfig::path(which.kubeconfig.as_deref())?;
     let context = kubeconfig::find(&path)?.into_iter().next();
+    // The context may be missing or stale while a cluster runs in the default data directory.
     if which.kubeconfig.is_none()
         && let Ok(data_dir) = default_data_dir()
         && let Some(here) = entry_of(&data_dir)?
@@ -176,7 +179,7 @@ pub(crate) async fn known_entry(which: &Which) -> Result<Option<Entry>> {
 }
 
 impl Connection {
-    /// A client in the process.
+    /// Creates an in-process client.
     pub(crate) fn inside(cluster: &Cluster) -> Self {
         Self {
             transports: Arc::new([Transport::InProcess(InProcessClient::new(cluster))]),
@@ -185,7 +188,7 @@ impl Connection {
         }
     }
 
-    /// A client over HTTPS, of whichever member answers. Nothing is sent yet.
+    /// Creates an HTTPS client that uses whichever member responds. It does not connect yet.
     pub(crate) fn to(entry: &Entry) -> Result<Self> {
         let others = entry
             .servers
@@ -197,7 +200,7 @@ impl Connection {
         Self::to_endpoints(endpoints.collect::<Result<_>>()?)
     }
 
-    /// A client of whichever of these servers answers, the first one first.
+    /// Creates a client that tries these servers in order.
     pub(crate) fn to_endpoints(endpoints: Vec<Endpoint>) -> Result<Self> {
         let servers = endpoints.iter().map(|it| it.url.clone()).collect();
         let transports = endpoints
@@ -211,7 +214,7 @@ impl Connection {
         })
     }
 
-    /// A client of the one member that the entry names.
+    /// Creates a client for only the member that the entry names.
     pub(crate) fn to_one(entry: &Entry) -> Result<Self> {
         Self::to(&Entry {
             servers: Vec::new(),
@@ -219,19 +222,19 @@ impl Connection {
         })
     }
 
-    /// The URL of the member that answered last.
+    /// Returns the URL of the member that responded last.
     pub(crate) fn server(&self) -> &str {
         self.servers
             .get(self.last.load(Ordering::Relaxed))
             .map_or("", String::as_str)
     }
 
-    /// The host of that member, where its node ports are open.
+    /// Returns the host of the member that responded last, which is where its node ports are open.
     pub(crate) fn host(&self) -> &str {
         host_of(self.server())
     }
 
-    /// A member's explanation of an object.
+    /// Asks a member to explain an object's state.
     pub(crate) async fn why(
         &self,
         kind: &str,
@@ -246,7 +249,8 @@ impl Connection {
         self.call(Explain, &object, &()).await
     }
 
-    /// Calls a route of Coracle's own API. A failure is the message of its Status.
+    /// Calls a route of Coracle's own API. On failure, the error is the message of the returned
+    /// Status.
     pub(crate) async fn call<O: Operation>(
         &self,
         operation: O,
@@ -281,8 +285,8 @@ impl Connection {
             .await
     }
 
-    /// Sends a request to the member that answered last. Tries another if the connection fails,
-    /// because then nothing was sent.
+    /// Sends a request to the member that responded last. Tries another member only if connecting
+    /// fails, because then nothing was sent.
     async fn ask(&self, request: Request<Bytes>) -> Result<Response<Body>> {
         let first = self.last.load(Ordering::Relaxed);
         let mut failed = None;
@@ -306,7 +310,7 @@ impl Connection {
         Err(failed.map_or_else(|| anyhow!("the cluster has no address"), Into::into))
     }
 
-    /// Whether the process answers, ready or not.
+    /// Returns whether the process responds, even if it is not ready.
     pub(crate) async fn is_alive(&self) -> bool {
         let asked = self.send(Method::GET, "/livez", None, Vec::new());
         matches!(
@@ -315,7 +319,7 @@ impl Connection {
         )
     }
 
-    /// Whether the cluster answers, with the name that its certificate must have.
+    /// Returns whether the member responds and reports that it is ready.
     pub(crate) async fn is_ready(&self) -> bool {
         let asked = self.send(Method::GET, "/readyz", None, Vec::new());
         matches!(
@@ -340,7 +344,8 @@ impl Connection {
         Ok((response.status().as_u16(), response.into_body().into()))
     }
 
-    /// The same for JSON; a failure is the message of its Status.
+    /// Like [`Self::send`], but for JSON. On failure, the error is the message of the returned
+    /// Status.
     pub(crate) async fn json(
         &self,
         method: Method,
@@ -357,7 +362,7 @@ impl Connection {
         Ok((code, answer(code, &body)?))
     }
 
-    /// An object or a list.
+    /// Fetches an object or a list.
     pub(crate) async fn get(&self, path: &str) -> Result<Value> {
         Ok(self
             .json(Method::GET, path, "application/json", &Value::Null)
@@ -365,7 +370,7 @@ impl Connection {
             .1)
     }
 
-    /// An answer that is streamed, piece by piece, until `take` says that it is enough.
+    /// Streams a response body to `take` until it ends or `take` returns `false`.
     pub(crate) async fn stream(
         &self,
         path: &str,
@@ -397,13 +402,13 @@ impl Connection {
     }
 }
 
-/// The host in a server's URL, an IPv6 address with its brackets.
+/// Returns the host of a server URL. An IPv6 address keeps its brackets.
 pub(crate) fn host_of(server: &str) -> &str {
     let address = server.trim_start_matches("https://");
     address.rsplit_once(':').map_or(address, |(host, _)| host)
 }
 
-/// One member's server, with the administrator's credentials.
+/// Returns the endpoint of one member, with the administrator's credentials.
 fn endpoint(server: &str, entry: &Entry) -> Result<Endpoint> {
     let mut authorities = Vec::new();
     // An entry without a CA trusts no server, but may name one that speaks plain HTTP.
@@ -475,13 +480,13 @@ pub(crate) fn check(response: &Response<Bytes>) -> Result<()> {
     answer(response.status().as_u16(), response.body()).map(drop)
 }
 
-/// The body of an operation's successful response, or the message of a failure.
+/// Decodes an operation's response, or returns the failure's message as an error.
 pub(crate) fn decode<O: Operation>(response: Response<Bytes>) -> Result<ResponseOf<O>> {
     check(&response)?;
     O::Response::decode(response.into_body()).context("cannot read the server's answer")
 }
 
-/// The value of a successful answer, or the message of a failure.
+/// Parses a JSON response, or returns the failure's message as an error.
 pub(crate) fn answer(code: u16, body: &[u8]) -> Result<Value> {
     let value: Value = serde_json::from_slice(body).unwrap_or(Value::Null);
     if (200..300).contains(&code) {
@@ -493,7 +498,7 @@ pub(crate) fn answer(code: u16, body: &[u8]) -> Result<Value> {
     }
 }
 
-/// Percent-encodes a query's value.
+/// Percent-encodes a query value.
 pub(crate) fn encode(text: &str) -> String {
     coracle::api::codec::percent::encode(text, "-._~/:")
 }

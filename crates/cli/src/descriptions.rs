@@ -1,7 +1,7 @@
 //! The descriptions of types and fields that `kubectl explain` shows.
 //!
-//! Kubernetes' own texts come from k8s-openapi, which takes long to compile. So only a build with
-//! the feature `descriptions` has them, and any other build says so in their place.
+//! Kubernetes' own descriptions come from k8s-openapi, which is slow to compile. They are only
+//! included with the `descriptions` feature. Other builds show a placeholder that says so.
 
 #[cfg(feature = "descriptions")]
 mod kubernetes;

@@ -1,5 +1,5 @@
-//! The command line as users read it: commands in groups, and examples. Help, man pages and
-//! completion all come from [`command`].
+//! Adds command groups and examples to the CLI's help. The help, man pages and completions are all
+//! generated from [`command`].
 
 use std::fmt::Write as _;
 
@@ -35,7 +35,7 @@ const GROUPS: [(&str, &[&str]); 6] = [
     ("More", &[]),
 ];
 
-/// The first examples appear in the main help, and each one in the help of its command.
+/// How many examples appear in the main help. Every example also appears in its own command's help.
 const MAIN_EXAMPLES: usize = 4;
 const EXAMPLES: &[(&str, &str)] = &[
     ("up -d", "Start a cluster in the background"),
@@ -128,7 +128,7 @@ const EXAMPLES: &[(&str, &str)] = &[
     ),
 ];
 
-/// The whole command line.
+/// Returns the complete definition of the command line.
 pub(crate) fn command() -> Command {
     let command = Args::command().mut_subcommands(|command| {
         let own = EXAMPLES
@@ -145,6 +145,7 @@ pub(crate) fn command() -> Command {
         .get_subcommands()
         .filter(|command| !command.is_hide_set())
         .collect();
+    // clap cannot group subcommands, so render the list here and put it in the help template.
     let mut groups = String::new();
     let literal = *Styles::styled().get_literal();
     for (title, names) in GROUPS {

@@ -1,8 +1,8 @@
-//! The user's kubeconfig: a cluster, a user and a context of one name for each cluster of Coracle,
-//! and everything else left as it was.
+//! Edits the user's kubeconfig. Each Coracle cluster gets a cluster, a user and a context with the
+//! same name. Everything else is left untouched.
 //!
-//! A context belongs to a data directory, or to a process whose cluster is only in memory. So a
-//! second cluster beside a running one gets a context of its own, and never takes the first one's.
+//! A context is owned by a data directory, or by a process for an in-memory cluster. A second
+//! cluster therefore gets its own context, and never takes over that of the first.
 
 mod user;
 
@@ -24,9 +24,9 @@ use crate::{caller, server_file};
 
 pub(crate) use user::current_endpoint;
 
-/// The name of the cluster, the user and the context, unless another cluster has it.
+/// The default name of the cluster, user and context, unless another cluster already uses it.
 pub(crate) const CONTEXT: &str = "coracle";
-/// How often, and how far apart, the file's lock is tried: five seconds in all.
+/// How many times to try locking the file. The attempts take five seconds in total.
 const LOCK_TRIES: u32 = 100;
 const LOCK_INTERVAL: Duration = Duration::from_millis(50);
 /// How many names are tried for a context.
@@ -36,9 +36,9 @@ const NAMES_MAX: usize = 1_000;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) enum Owner {
-    /// The cluster that this directory keeps.
+    /// The cluster stored in this directory.
     DataDir(PathBuf),
-    /// The cluster that this process has in memory.
+    /// The in-memory cluster of the process with this PID.
     Process(u32),
 }
 
@@ -46,7 +46,8 @@ impl Owner {
     /// The owner of a cluster that this process starts.
     pub(crate) fn new(data_dir: Option<&Path>) -> Self {
         match data_dir {
-            // The directory is there by now, and a link to it is the same directory.
+            // The directory exists by now. Resolve symlinks, so that every path to it gives the
+            // same owner.
             Some(directory) => {
                 Self::DataDir(fs::canonicalize(directory).unwrap_or_else(|_| directory.to_owned()))
             }
@@ -54,17 +55,17 @@ impl Owner {
         }
     }
 
-    /// Whether the cluster may still come back: a directory is started again, a process in memory
-    /// is not.
+    /// Returns whether the cluster is running or could run again. A data directory can be
+    /// restarted, but an in-memory cluster cannot.
     fn exists(&self) -> bool {
         match self {
-            // Another user's directory cannot be looked into.
+            // Assume that a directory exists if it cannot be checked, as when another user owns it.
             Self::DataDir(directory) => directory.try_exists().unwrap_or(true),
             Self::Process(pid) => is_running(*pid),
         }
     }
 
-    /// Whether the cluster runs now; `None` for a directory of another user.
+    /// Returns whether the cluster is running, or `None` for another user's directory.
     fn runs(&self) -> Option<bool> {
         match self {
             Self::DataDir(directory) => server_file::is_held(directory).ok(),
@@ -72,7 +73,7 @@ impl Owner {
         }
     }
 
-    /// The part of the context's name besides `coracle`.
+    /// Returns the suffix that follows `coracle` in the context's name.
     fn label(&self) -> String {
         let Self::DataDir(directory) = self else {
             return "memory".into();
@@ -90,22 +91,24 @@ impl Owner {
     }
 }
 
-/// The process that wrote a context at its start.
+/// The process that wrote a context at startup.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct Process {
-    /// Its [`host`]. A context that was copied from another machine has another one.
+    /// The process's [`host`]. It differs in a context that was copied from another machine.
     host: String,
     pid: u32,
-    /// The URLs of its own members. The context's server may be any member of the cluster.
+    /// The URLs of the process's own members. The context's server may be any member of the
+    /// cluster.
     servers: Vec<String>,
 }
 
-/// Identifies this boot of this machine, and the namespaces in which process ids and loopback
-/// addresses have their meaning.
+/// Identifies this boot of this machine, and the namespaces in which PIDs and loopback addresses
+/// are meaningful.
 fn host() -> String {
     let names = coracle_os::machine::names();
     if names.boot_id.is_empty() {
-        // Other systems name no boot, and a laptop's host name may change with its network.
+        // Other systems have no boot ID. Prefer the machine ID, because a laptop's host name may
+        // change with its network.
         return format!(
             "machine={}",
             if names.machine_id.is_empty() {
@@ -125,12 +128,12 @@ fn host() -> String {
     )
 }
 
-/// A context of Coracle.
+/// A kubeconfig context that belongs to a Coracle cluster.
 #[derive(Clone, Debug)]
 pub(crate) struct Context {
     pub(crate) name: String,
     pub(crate) entry: Entry,
-    /// `None` if no start wrote the context.
+    /// `None` unless a starting member wrote the context.
     pub(crate) owner: Option<Owner>,
     process: Option<Process>,
 }
@@ -143,7 +146,7 @@ impl Context {
             .is_some_and(|process| process.host == host())
     }
 
-    /// The addresses of that process, if it still runs.
+    /// Returns how to reach the process that wrote the context, if it is still running here.
     pub(crate) fn running_here(&self) -> Option<Entry> {
         let process = self
             .process
@@ -157,8 +160,8 @@ impl Context {
     }
 }
 
-/// The file: the one that was named, the first of $KUBECONFIG, or ~/.kube/config; under `sudo` that
-/// of its caller.
+/// Returns the kubeconfig's path: `named`, the first entry of $KUBECONFIG, or ~/.kube/config. Under
+/// `sudo`, `~` is the invoking user's home.
 pub(crate) fn path(named: Option<&Path>) -> Result<PathBuf> {
     let first = |paths| std::env::split_paths(&paths).find(|path| !path.as_os_str().is_empty());
     match named
@@ -175,18 +178,18 @@ pub(crate) fn path(named: Option<&Path>) -> Result<PathBuf> {
 /// How to reach a cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Entry {
-    /// `https://127.0.0.1:6443`
+    /// The server URL, such as `https://127.0.0.1:6443`.
     pub(crate) server: String,
-    /// The authority's certificate, PEM.
+    /// The CA certificate, in PEM format.
     pub(crate) ca_certificate: String,
-    /// One member's token of the administrator.
+    /// The administrator token of one member.
     pub(crate) token: String,
-    /// Every server of the cluster, where there are several: the same credentials work for all.
+    /// All servers of a multi-member cluster. The same credentials work for each.
     pub(crate) servers: Vec<String>,
 }
 
 impl Entry {
-    /// Whether two lead to the same server as the same user.
+    /// Returns whether both entries lead to the same server as the same user.
     pub(crate) fn is_same(&self, other: &Self) -> bool {
         self.server == other.server
             && self.ca_certificate == other.ca_certificate
@@ -194,10 +197,10 @@ impl Entry {
     }
 }
 
-/// Where a cluster's entry has all its servers: kubectl knows one, and keeps extensions as they
-/// are.
+/// The extension that lists all of a cluster's servers. kubectl only knows one server, but
+/// preserves extensions.
 const SERVERS: &str = "servers.coracle.dev";
-/// Where it has its owner, its process, and the context that was the current one before it.
+/// The extensions that record a context's owner, its process, and the previously current context.
 const OWNER: &str = "owner.coracle.dev";
 const PROCESS: &str = "process.coracle.dev";
 const REPLACED: &str = "replaced.coracle.dev";
@@ -207,7 +210,7 @@ const REPLACED: &str = "replaced.coracle.dev";
 pub(crate) struct Written {
     /// The name of the cluster's context.
     pub(crate) context: String,
-    /// Another context that stays the current one.
+    /// The current context, if it is a different one.
     pub(crate) current: Option<String>,
 }
 
@@ -216,7 +219,7 @@ fn cluster_of(entry: &Entry) -> Value {
     let ca = base64(entry.ca_certificate.as_bytes());
     let mut cluster = json!({"server": entry.server, "certificate-authority-data": ca});
     if is_here(&entry.server) {
-        // Compressing takes longer than sending where nothing is sent over a network.
+        // Over loopback, compression costs more time than it saves.
         cluster["disable-compression"] = true.into();
     }
     if entry.servers.len() > 1 {
@@ -225,7 +228,7 @@ fn cluster_of(entry: &Entry) -> Value {
     cluster
 }
 
-/// A kubeconfig with this cluster alone.
+/// Returns a kubeconfig that contains only this cluster.
 pub(crate) fn text_of(entry: &Entry) -> String {
     yaml::to_string(&alone(entry, CONTEXT, &json!({"token": entry.token})))
 }
@@ -239,18 +242,18 @@ fn alone(entry: &Entry, name: &str, user: &Value) -> Value {
     })
 }
 
-/// The lock that kubectl takes, too, while it changes the file: a file beside it. Without it two
-/// processes lose each other's changes.
+/// The lock file next to the kubeconfig, which kubectl also takes while it edits. Without it, two
+/// processes could lose each other's changes.
 ///
-/// A killed process leaves the file behind. So Coracle marks its own file and also locks the
-/// folder, which the system releases with the process.
+/// A killed process leaves the file behind. To detect that, Coracle marks its own lock file and
+/// also locks the directory, which the OS unlocks when the process exits.
 struct Lock {
     file: PathBuf,
     _folder: Option<fs::File>,
 }
 
 impl Lock {
-    /// The target of the link that is Coracle's lock file.
+    /// Coracle's lock file is a symlink with this target.
     const MARK: &str = "locked-by-coracle";
 
     fn take(path: &Path) -> Result<Self> {
@@ -286,8 +289,8 @@ impl Lock {
         )
     }
 
-    /// Only the process that has locked the folder makes a marked file. If that process finds one,
-    /// its maker is dead.
+    /// Creates the lock file. Only the holder of the directory lock creates a marked file, so if
+    /// the holder finds one, its creator is dead and the file can be taken over.
     fn make(file: &Path, has_folder: bool) -> std::io::Result<()> {
         if has_folder && fs::read_link(file).is_ok_and(|target| target == Path::new(Self::MARK)) {
             return Ok(());
@@ -306,15 +309,16 @@ impl Drop for Lock {
     }
 }
 
-/// Writes the entry of a cluster that starts, under a name that is its own. It becomes the current
-/// context where there is none, or where the current one is of a cluster of Coracle that does not
-/// run.
+/// Writes the entry of a starting cluster under a name that no other cluster uses. It becomes the
+/// current context if there is none, or if the current one belongs to a Coracle cluster that is not
+/// running.
 pub(crate) fn write(path: &Path, entry: &Entry, owner: &Owner) -> Result<Written> {
     let _lock = Lock::take(path)?;
     let mut config = read(path)?;
     let context = name_for(&config, entry, owner)?;
     let current = text(&config, "current-context").to_owned();
-    // Another user's cluster cannot be looked into. It does not run where this one has its address.
+    // Another user's cluster cannot be inspected, but it cannot be running if this one has its
+    // address.
     let is_displaced = |name: &str| {
         entry_in(&config, name)
             .is_some_and(|other| other.server == entry.server && !other.is_same(entry))
@@ -351,7 +355,7 @@ pub(crate) fn write(path: &Path, entry: &Entry, owner: &Owner) -> Result<Written
     Ok(Written { context, current })
 }
 
-/// Writes an entry under a name that is known: its owner stays.
+/// Updates the entry of a known context and keeps its owner.
 pub(crate) fn update(path: &Path, context: &str, entry: &Entry) -> Result<()> {
     let _lock = Lock::take(path)?;
     let mut config = read(path)?;
@@ -412,7 +416,7 @@ fn put_entry(
     )
 }
 
-/// The name of a cluster's context: the one that it has, or the first that no other cluster has.
+/// Returns the cluster's existing context name, or else the first name that no other cluster uses.
 fn name_for(config: &Map<String, Value>, entry: &Entry, owner: &Owner) -> Result<String> {
     let names = names(config, "contexts");
     if let Some(own) = names
@@ -429,6 +433,7 @@ fn name_for(config: &Map<String, Value>, entry: &Entry, owner: &Owner) -> Result
         let (Some(other), owner) = (entry_in(config, name), owner_of(config, name)) else {
             return !names.contains(&name.as_str());
         };
+        // A name can be reused if its cluster is gone for good, or if it already leads to this one.
         owner.is_some_and(|owner| !owner.exists()) || other.is_same(entry)
     };
     candidates
@@ -436,7 +441,7 @@ fn name_for(config: &Map<String, Value>, entry: &Entry, owner: &Owner) -> Result
         .context("the kubeconfig has too many contexts of Coracle: delete some")
 }
 
-/// The owner that a context's cluster names.
+/// Returns the owner recorded in a context's cluster.
 fn owner_of(config: &Map<String, Value>, context: &str) -> Option<Owner> {
     serde_json::from_value(extension(config, context, OWNER)?.clone()).ok()
 }
@@ -445,7 +450,7 @@ fn process_of(config: &Map<String, Value>, context: &str) -> Option<Process> {
     serde_json::from_value(extension(config, context, PROCESS)?.clone()).ok()
 }
 
-/// The context that was the current one before this one.
+/// Returns the context that was current before this one.
 fn replaced_by(config: &Map<String, Value>, context: &str) -> Option<String> {
     extension(config, context, REPLACED)?["context"]
         .as_str()
@@ -499,7 +504,7 @@ pub(crate) fn is_here(server: &str) -> bool {
     address.is_some_and(|address| address.ip().is_loopback())
 }
 
-/// Writes a file of its own for another user: the cluster of an entry, and the user's own
+/// Writes a separate kubeconfig for another user, with the entry's cluster and that user's
 /// credentials.
 pub(crate) fn write_new(
     path: &Path,
@@ -515,8 +520,8 @@ pub(crate) fn write_new(
     save(path, &config.as_object().cloned().unwrap_or_default())
 }
 
-/// Takes a context out again. The one that was current before it is current again, as long as it is
-/// there.
+/// Removes a context. If it was current, the previously current context is restored, provided that
+/// it still exists.
 pub(crate) fn remove(path: &Path, context: &str) -> Result<()> {
     if !path.exists() {
         return Ok(());
@@ -539,8 +544,8 @@ pub(crate) fn remove(path: &Path, context: &str) -> Result<()> {
     save(path, &config)
 }
 
-/// The contexts of Coracle's clusters: first the current one, if it is among them, then `coracle`,
-/// then the others.
+/// Returns the contexts of Coracle clusters. The current context comes first, then `coracle`, then
+/// the rest.
 pub(crate) fn contexts(path: &Path) -> Result<Vec<Context>> {
     let config = read(path)?;
     let current = text(&config, "current-context");
@@ -571,8 +576,8 @@ pub(crate) fn find(path: &Path) -> Result<Vec<(String, Entry)>> {
         .collect())
 }
 
-/// The name of the context that leads to the same cluster as an entry, by whichever member;
-/// `coracle` where there is none yet.
+/// Returns the name of the context that leads to the entry's cluster through any member, or
+/// `coracle` if there is none yet.
 pub(crate) fn context_of(path: &Path, entry: &Entry) -> Result<String> {
     let is_same =
         |other: &Entry| other.ca_certificate == entry.ca_certificate && other.token == entry.token;
@@ -638,7 +643,7 @@ fn read(path: &Path) -> Result<Map<String, Value>> {
     }
 }
 
-/// Puts the entry of one list in its place, or takes it out.
+/// Replaces the named item in one of the kubeconfig's lists, or removes it if `value` is `None`.
 fn put(
     config: &mut Map<String, Value>,
     name: &str,
@@ -663,13 +668,13 @@ fn put(
     Ok(())
 }
 
-/// Replaces the kubeconfig; it holds a token.
+/// Replaces the kubeconfig. The file is private because it contains a token.
 fn save(path: &Path, config: &Map<String, Value>) -> Result<()> {
     write_private(path, &yaml::to_string(&Value::Object(config.clone())))
 }
 
-/// The owner and group of a path, if this process is root. Root gives new files in a user's home to
-/// that user.
+/// Returns the owner and group of a path if this process is root. Files that root creates in a
+/// user's home are handed over to that user.
 #[cfg(unix)]
 fn heir(of: &Path) -> Option<(Option<u32>, Option<u32>)> {
     use std::os::unix::fs::MetadataExt as _;
@@ -685,7 +690,7 @@ fn heir(of: &Path) -> Option<(Option<u32>, Option<u32>)> {
     Some((Some(found.uid()), Some(found.gid())))
 }
 
-/// Creates a folder and its parents. Each gets the owner of its parent.
+/// Creates a directory and its parents. Each new directory gets the owner of its parent.
 fn make_folder(folder: &Path) -> std::io::Result<()> {
     let is_missing = |path: &&Path| !path.as_os_str().is_empty() && !path.exists();
     let missing: Vec<&Path> = folder.ancestors().take_while(is_missing).collect();
@@ -701,8 +706,8 @@ fn make_folder(folder: &Path) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Replaces a file that only its owner may read, durably. It stays with its owner; a new one gets
-/// its folder's owner.
+/// Durably replaces a file that only its owner may read. An existing file keeps its owner, and a
+/// new one gets its directory's owner.
 pub(crate) fn write_private(path: &Path, text: &str) -> Result<()> {
     let what = || format!("cannot write {}", path.display());
     if let Some(folder) = path
@@ -711,7 +716,7 @@ pub(crate) fn write_private(path: &Path, text: &str) -> Result<()> {
     {
         make_folder(folder).with_context(what)?;
     }
-    // A link stays a link: the write replaces its target.
+    // Preserve a symlink by replacing its target.
     let target = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
     let mut new = NewFile::begin(&target).with_context(what)?;
     #[cfg(unix)]
@@ -754,12 +759,12 @@ mod tests {
         text(&read(path).unwrap(), "current-context").to_owned()
     }
 
-    /// A cluster that keeps its data, and whether it runs.
+    /// Creates a cluster with a data directory, either running or stopped.
     fn kept(folder: &Path, name: &str, runs: bool) -> Owner {
         let directory = folder.join(name);
         fs::create_dir_all(&directory).unwrap();
         if runs {
-            // The lock lasts until the tests end, as a member's does.
+            // Leak the lock, so that it stays held like a running member's.
             std::mem::forget(
                 ServerLock::take(&directory, &["https://127.0.0.1:6443".into()]).unwrap(),
             );

@@ -1,7 +1,7 @@
 //! The command line: `args.rs` lists the commands, and `command/` has a module for each.
 //!
-//! It is a program around the library: everything that it does to a cluster goes through the API.
-//! Each error prints one readable line, never a panic or a debug dump.
+//! The CLI is a thin layer over the library, and only acts on a cluster through the API. Every
+//! error is printed as one readable line, never as a panic or a debug dump.
 
 use std::process::ExitCode;
 
@@ -21,7 +21,7 @@ mod progress;
 mod server_file;
 mod terminal;
 
-/// The images that the binary brings along, by name: the example's service in two releases.
+/// The images built into the binary, by name: two releases of the example service.
 pub const BUILTIN_IMAGES: &[(&str, &[u8])] = &[
     (
         "coracle.dev/examples/web:v1",
@@ -33,13 +33,13 @@ pub const BUILTIN_IMAGES: &[(&str, &[u8])] = &[
     ),
 ];
 
-/// Runs the program with the process's arguments.
+/// Runs the CLI with the process's arguments.
 pub fn run() -> ExitCode {
     run_at(coracle::program::FEATURE_LEVEL)
 }
 
-/// The same as a version that understands this feature level ([`coracle::program::FEATURE_LEVEL`]):
-/// for tests of upgrades.
+/// Like [`run`], but acts as a version with the given feature level (see
+/// [`coracle::program::FEATURE_LEVEL`]). Upgrade tests use this.
 pub fn run_at(feature_level: u32) -> ExitCode {
     let mut args = match help::command()
         .try_get_matches()
@@ -48,6 +48,7 @@ pub fn run_at(feature_level: u32) -> ExitCode {
         Ok(args) => args,
         Err(error) => {
             let _ = error.print();
+            // clap reports `--help` and `--version` as errors too, but prints them to stdout.
             return ExitCode::from(if error.use_stderr() { 2 } else { 0 });
         }
     };
@@ -69,7 +70,7 @@ pub fn run_at(feature_level: u32) -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => fail(&error),
     };
-    // A guest or a client that still holds a thread does not keep the process alive.
+    // Do not let a guest or client that still occupies a thread keep the process alive.
     runtime.shutdown_timeout(std::time::Duration::from_secs(1));
     code
 }
@@ -82,8 +83,8 @@ fn allow_all_files() {
     let mut limit = getrlimit(Resource::Nofile);
     if limit.current != limit.maximum {
         limit.current = limit.maximum;
-        // macOS has no hard limit by default, and may refuse a soft one above `OPEN_MAX` (its
-        // `setrlimit(2)`).
+        // macOS has no hard limit by default, and may reject a soft limit above `OPEN_MAX`. See its
+        // `setrlimit(2)`.
         if cfg!(target_os = "macos") && setrlimit(Resource::Nofile, limit).is_err() {
             limit.current = getrlimit(Resource::Nofile).current.max(Some(10_240));
         }

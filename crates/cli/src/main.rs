@@ -1,7 +1,8 @@
-//! The binary `coracle`.
+//! The `coracle` binary.
 
-/// Objects are many small strings, made on one thread and dropped on another, which the C library's
-/// own allocator is slower at. A library leaves the choice to its program.
+/// Objects consist of many small strings that are allocated on one thread and freed on another,
+/// which the C library's allocator handles more slowly. The library crate leaves this choice to its
+/// host.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

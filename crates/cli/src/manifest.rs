@@ -1,4 +1,4 @@
-//! Manifests on disk, with the images that their folders name, and the request that applies them.
+//! Reads manifests and the images that their directories list, and sends them to the server.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -20,7 +20,7 @@ pub(crate) struct Manifests {
     pub(crate) images: Vec<(String, PathBuf)>,
 }
 
-/// Reads every path; `-` is the standard input.
+/// Reads every path. `-` means stdin.
 pub(crate) fn read(paths: &[PathBuf]) -> Result<Manifests> {
     let mut manifests = Manifests::default();
     for path in paths {
@@ -62,7 +62,7 @@ fn read_images(folder: &Path, path: &Path, manifests: &mut Manifests) -> Result<
     Ok(())
 }
 
-/// Has the server apply or delete a manifest, and prints a line for each object.
+/// Asks the server to apply or delete a manifest, and prints one line per object.
 pub(crate) async fn send(
     connection: &Connection,
     verb: Verb,
@@ -79,7 +79,7 @@ pub(crate) async fn send(
         }
     };
     let code = response.status();
-    // A failed request has a report too, unless the server refused it as a whole.
+    // A failed request also returns a report, unless the server rejected it as a whole.
     let Ok(mut report) = serde_json::from_slice::<Report>(response.body()) else {
         connection::check(&response)?;
         bail!("the server's answer is not a list of objects");
@@ -97,7 +97,7 @@ pub(crate) async fn send(
     Ok(report.objects)
 }
 
-/// Twelve hexadecimal digits that tell contents apart in a name.
+/// Returns a hash of 12 hex digits for use in names.
 pub(crate) fn fingerprint(bytes: &[u8]) -> String {
     format!("{:x}", Sha256::digest(bytes))[..12].to_owned()
 }

@@ -1,5 +1,5 @@
-//! Shows the progress of applied objects: a line that changes on a terminal, a line a change
-//! elsewhere.
+//! Shows the progress of applied objects: one updating line on a terminal, and one line per change
+//! otherwise.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -136,7 +136,7 @@ async fn state(connection: &Connection, resource: &Resource, object: &Applied) -
                 .iter()
                 .any(|pod| pod["metadata"]["deletionTimestamp"].is_string())
         {
-            // No container waits, so the rollout may wait for an old pod.
+            // No container is waiting, so the rollout may be blocked on an old pod.
             let [kind, namespace] = [&now["kind"], &now["metadata"]["namespace"]]
                 .map(|text| text.as_str().unwrap_or_default());
             why = connection

@@ -1,9 +1,9 @@
-//! `server.json` in a data directory: the address of the member that runs there. Its process locks
-//! the file while it serves.
+//! The file `server.json` in a data directory, which holds the address of the member running there.
+//! That process keeps the file locked while it serves.
 //!
-//! The contents count only while the file is locked, and no lock survives a power cut. So the file
-//! needs no sync, and damage to it is harmless. It stays after a stop and is overwritten in place,
-//! because a start on a full disk could not create it.
+//! The contents are only valid while the file is locked, and no lock survives a power failure. The
+//! file therefore needs no sync, and corruption is harmless. It is kept after a stop and
+//! overwritten in place, because a start on a full disk could not create it.
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, Write as _};
@@ -22,26 +22,25 @@ const END_WAIT: Duration = Duration::from_mins(2);
 /// The time after which a command reports a slow stop.
 pub(crate) const SLOW_STOP: Duration = Duration::from_secs(15);
 
-/// The file's contents.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct ServerFile {
-    /// `https://127.0.0.1:6443`
+    /// The server URL, such as `https://127.0.0.1:6443`.
     pub(crate) server: String,
-    /// The URLs of the process's other members. They answer while the first member is stopped.
+    /// The URLs of the process's other members, which respond while the first member is stopped.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) others: Vec<String>,
-    /// The member's process.
     pub(crate) pid: u32,
 }
 
-/// This process's claim to serve a data directory. It ends with the value, or with the process.
+/// Marks this process as serving a data directory, until the value is dropped or the process exits.
 #[derive(Debug)]
 pub(crate) struct ServerLock {
     _file: File,
 }
 
 impl ServerLock {
-    /// Records this process and the URLs of its members, of which there is at least one.
+    /// Records this process and the URLs of its members, and takes the lock. `servers` must not be
+    /// empty.
     pub(crate) fn take(data_dir: &Path, servers: &[String]) -> Result<Self> {
         let (server, others) = servers.split_first().context("the member has no address")?;
         let contents = ServerFile {
@@ -59,7 +58,8 @@ impl ServerLock {
             .and_then(|mut file| {
                 file.write_all(&text)?;
                 file.set_len(text.len() as u64)?;
-                // Windows lets no handle write a locked file, or read one with an exclusive lock.
+                // Lock after writing, and in shared mode: Windows allows no writes to a locked
+                // file, and no reads under an exclusive lock.
                 file.lock_shared().map(|()| file)
             });
         Ok(Self {
@@ -72,8 +72,8 @@ pub(crate) fn path(data_dir: &Path) -> PathBuf {
     data_dir.join("server.json")
 }
 
-/// Whether a process serves a data directory. An error leaves that open, as for another user's
-/// directory.
+/// Returns whether a process is serving a data directory. An error means that this is unknown, as
+/// for another user's directory.
 pub(crate) fn is_held(data_dir: &Path) -> io::Result<bool> {
     let file = match File::open(path(data_dir)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
@@ -86,8 +86,8 @@ pub(crate) fn is_held(data_dir: &Path) -> io::Result<bool> {
     }
 }
 
-/// The file of a data directory. `None` if no member runs there, or if the file does not say where
-/// it listens.
+/// Reads the server file of a data directory. Returns `None` if no member is running there or the
+/// file is unreadable.
 pub(crate) fn read(data_dir: &Path) -> Option<ServerFile> {
     if !is_held(data_dir).ok()? {
         return None;
@@ -95,10 +95,10 @@ pub(crate) fn read(data_dir: &Path) -> Option<ServerFile> {
     serde_json::from_slice(&fs::read(path(data_dir)).ok()?).ok()
 }
 
-/// The member that runs on a data directory, if any.
+/// Connects to the member that is running on a data directory, if any.
 ///
-/// Waits while a process holds the directory and does not answer. A stopping member closes its API
-/// before it removes its containers.
+/// Waits while a process holds the directory but does not respond, because a stopping member closes
+/// its API before it removes its containers.
 pub(crate) async fn running(data_dir: &Path) -> Result<Option<(Entry, Connection)>> {
     let began = Instant::now();
     let mut told = false;

@@ -1,4 +1,4 @@
-//! Terminal output, and the program's own log.
+//! Terminal output and the CLI's own log.
 
 use std::io::{IsTerminal as _, Write as _};
 
@@ -7,13 +7,13 @@ use tracing_subscriber::EnvFilter;
 
 use crate::args::{LogFormat, Output};
 
-/// A line for the user, on standard output.
+/// Prints a line to stdout. Unlike `println!`, it ignores write errors instead of panicking.
 pub(crate) fn say(line: &str) {
     let mut out = std::io::stdout().lock();
     let _ = writeln!(out, "{line}");
 }
 
-/// Rows of cells in columns, the titles first, on standard output.
+/// Prints a table to stdout. The first row is the header.
 pub(crate) fn table<const N: usize>(rows: &[[String; N]]) {
     for (index, line) in columns(rows).into_iter().enumerate() {
         say(&if index == 0 {
@@ -24,7 +24,7 @@ pub(crate) fn table<const N: usize>(rows: &[[String; N]]) {
     }
 }
 
-/// Rows of cells as lines with aligned columns.
+/// Formats rows of cells as lines with aligned columns.
 pub(crate) fn columns<const N: usize>(rows: &[[String; N]]) -> Vec<String> {
     let widths: [usize; N] = std::array::from_fn(|column| {
         rows.iter()
@@ -43,7 +43,7 @@ pub(crate) fn columns<const N: usize>(rows: &[[String; N]]) -> Vec<String> {
     rows.iter().map(line).collect()
 }
 
-/// Documents for a program to read, on standard output.
+/// Prints documents to stdout in a machine-readable format.
 pub(crate) fn data(output: Output, documents: &[serde_json::Value]) {
     let text = match output {
         Output::Json => documents
@@ -60,7 +60,7 @@ pub(crate) fn data(output: Output, documents: &[serde_json::Value]) {
     say(text.trim_end());
 }
 
-/// The meaning of a colour. The words must carry it, too.
+/// The meaning of a color. The text must convey the same meaning without it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Tone {
     Strong,
@@ -69,7 +69,7 @@ pub(crate) enum Tone {
     Bad,
 }
 
-/// A text in colour on a terminal, and as it is elsewhere.
+/// Colors a string on a terminal, and leaves it unchanged otherwise.
 pub(crate) fn paint(tone: Tone, text: &str) -> String {
     let style = match tone {
         _ if !is_lively() => Style::new(),
@@ -81,7 +81,7 @@ pub(crate) fn paint(tone: Tone, text: &str) -> String {
     format!("{style}{text}{style:#}")
 }
 
-/// Ctrl-C, SIGTERM, or the end of Windows' console.
+/// Waits for Ctrl-C or SIGTERM, or for the console to close on Windows.
 pub(crate) async fn interrupted() {
     #[cfg(unix)]
     let terminated = async {
@@ -103,25 +103,25 @@ pub(crate) async fn interrupted() {
     }
 }
 
-/// Bytes for the user, on standard output; `false` when the reader is gone.
+/// Writes bytes to stdout. Returns `false` if the reader has gone away.
 pub(crate) fn write(bytes: &[u8]) -> bool {
     let mut out = std::io::stdout().lock();
     out.write_all(bytes).and_then(|()| out.flush()).is_ok()
 }
 
-/// A note for the user, on standard error.
+/// Prints a note to stderr.
 pub(crate) fn note(line: &str) {
     let mut out = std::io::stderr().lock();
     let _ = writeln!(out, "{line}");
 }
 
-/// An error, on standard error.
+/// Prints an error to stderr.
 pub(crate) fn error(line: &str) {
     let mut out = std::io::stderr().lock();
     let _ = writeln!(out, "{} {line}", paint(Tone::Bad, "error:"));
 }
 
-/// Whether spinners and colours may be used: on a terminal, unless NO_COLOR is set.
+/// Returns whether to use spinners and colors, which requires a terminal and no NO_COLOR.
 pub(crate) fn is_lively() -> bool {
     let no_color = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
     std::io::stdout().is_terminal()
@@ -131,7 +131,7 @@ pub(crate) fn is_lively() -> bool {
         && coracle_os::process::enable_escapes()
 }
 
-/// Asks a question that is answered with yes or no; without a terminal the answer is no.
+/// Asks a yes-or-no question. Without a terminal, the answer is no.
 pub(crate) fn ask(question: &str) -> bool {
     if !std::io::stdin().is_terminal() {
         return false;
@@ -144,20 +144,18 @@ pub(crate) fn ask(question: &str) -> bool {
     matches!(answer.trim().to_lowercase().as_str(), "y" | "yes")
 }
 
-/// Sets the log up: on standard error, warnings unless RUST_LOG says otherwise.
+/// Sets up logging to stderr. The level is `warn` unless RUST_LOG says otherwise.
 pub(crate) fn log(format: LogFormat) {
-    // A cluster that is not there is no error of the program's: the client library's own report of
-    // it is left out.
     let filter = EnvFilter::try_from_default_env()
         .unwrap_or_else(|_| EnvFilter::new("warn,hickory_net=error"));
     let builder = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_writer(std::io::stderr);
-    // The library would report a failed write with `eprintln!`, which panics when the output's disk
-    // is full.
+    // tracing would report a failed write with `eprintln!`, which panics if the output's disk is
+    // full.
     let builder = builder.log_internal_errors(false);
     let lively = is_lively();
-    // A second call (in tests) finds a subscriber in place, which is as well.
+    // A second call, as in tests, finds a subscriber already installed. That is fine.
     let _ = match format {
         LogFormat::Text => builder.with_ansi(lively).try_init(),
         LogFormat::Json => builder.json().try_init(),

@@ -1,5 +1,5 @@
-//! The controller interface: the resources that wake it, and a function from a view and a key to
-//! actions.
+//! The controller interface: the watches that trigger a controller, and a function from a view and
+//! a key to actions.
 
 use std::fmt;
 use std::time::Duration;
@@ -23,7 +23,7 @@ pub enum Watched {
 }
 
 impl Watched {
-    /// Whether a change of `resource` is meant.
+    /// Whether changes to `resource` are watched.
     pub fn includes(&self, resource: &GroupResource) -> bool {
         match self {
             Self::Resource(own) => own == resource,
@@ -32,10 +32,9 @@ impl Watched {
     }
 }
 
-/// Which change of which resource wakes a controller, and for which keys.
+/// Defines which changes trigger a controller, and for which keys.
 #[derive(Clone)]
 pub struct Watch {
-    /// The resource.
     pub on: Watched,
     /// Maps a changed object to the keys to reconcile. The manager calls it for the old and the new
     /// state when they differ.
@@ -43,14 +42,14 @@ pub struct Watch {
     pub(crate) on_update: OnUpdate,
 }
 
-/// The states of an updated object that the manager asks a watch about.
+/// Which states of an updated object the manager passes to a watch.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum OnUpdate {
     Both,
-    /// One call serves a change of spec or status.
+    /// Both states if the metadata changed. For a change to the spec or status, one call is enough.
     EachMetadata,
     New,
-    /// Both if they differ by this function, otherwise neither.
+    /// Both states if this function says that they differ, and otherwise neither.
     BothIf(fn(&Object, &Object) -> bool),
 }
 
@@ -75,8 +74,8 @@ impl Watch {
         }
     }
 
-    /// A watch of one resource whose `keys` loses no key through an update. For example, a pod
-    /// keeps its node and its claims.
+    /// A watch of one resource whose `keys` never returns fewer keys after an update, so only the
+    /// new state is needed. For example, a pod keeps its node and its claims.
     pub(crate) fn of_latest(
         resource: GroupResource,
         keys: fn(&View, &Object) -> Vec<ObjectKey>,
@@ -96,7 +95,7 @@ impl Watch {
         }
     }
 
-    /// The same watch, which ignores an update unless the old and the new state `differ`.
+    /// Makes the watch ignore an update unless the old and new states `differ`.
     pub(crate) fn when(self, differ: fn(&Object, &Object) -> bool) -> Self {
         Self {
             on_update: OnUpdate::BothIf(differ),
@@ -109,8 +108,8 @@ impl Watch {
         Self::of_metadata(resource, |_, object| vec![object.key().clone()])
     }
 
-    /// The keys for the changes after `seen`. Without `seen`, or beyond the watch window, the keys
-    /// for all watched objects.
+    /// Returns the keys for the changes after `seen`. If `seen` is `None` or older than the watch
+    /// window, returns the keys for all watched objects.
     pub fn keys_after(&self, view: &View, seen: Option<Revision>) -> Vec<ObjectKey> {
         let changed = view
             .changed_after(seen.unwrap_or_default())
@@ -139,7 +138,7 @@ impl fmt::Debug for Watch {
     }
 }
 
-/// A patch, as the API server takes it.
+/// A patch in one of the formats that the API server accepts.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Patch {
     /// RFC 7386.
@@ -150,19 +149,18 @@ pub enum Patch {
     Strategic(Value),
 }
 
-/// A write that a controller wants. The engine turns each into a request.
+/// An action that a controller asks for. The engine turns each one into a request.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Action {
-    /// POST an object; `key.name` is empty where the value has a `generateName`.
+    /// POST an object. `key.name` is empty if the object has a `generateName`.
     Create {
-        /// Resource and namespace.
+        /// The resource and namespace.
         key: ObjectKey,
         /// The object, with `kind` and `apiVersion`.
         object: Value,
     },
     /// PUT an object with the `resourceVersion` it was read at.
     Update {
-        /// The object's key.
         key: ObjectKey,
         /// `status`, `finalize`, `scale`, or none.
         subresource: Option<&'static str>,
@@ -171,21 +169,19 @@ pub enum Action {
     },
     /// PATCH an object.
     Patch {
-        /// The object's key.
         key: ObjectKey,
         /// `status`, `scale`, or none.
         subresource: Option<&'static str>,
-        /// The patch; with `metadata.uid` or `metadata.resourceVersion` in a merge patch as
+        /// The patch. In a merge patch, `metadata.uid` and `metadata.resourceVersion` act as
         /// preconditions.
         patch: Patch,
     },
     /// DELETE an object.
     Delete {
-        /// The object's key.
         key: ObjectKey,
-        /// The uid it must have.
+        /// The uid that the object must have.
         uid: Option<Uid>,
-        /// The revision it must be at.
+        /// The revision that the object must be at.
         revision: Option<Revision>,
         /// `Background`, `Foreground` or `Orphan`.
         propagation: Option<&'static str>,
@@ -194,15 +190,12 @@ pub enum Action {
     },
     /// POST a Binding of a pod to a node.
     Bind {
-        /// The pod's key.
         pod: ObjectKey,
-        /// The pod's uid.
         uid: Uid,
-        /// The node.
         node: String,
     },
-    /// GET data that no view has, such as metrics. [`Controller::fetched`] gets the answer, a
-    /// refusal too.
+    /// GET data that is in no view, such as metrics. [`Controller::fetched`] receives the response,
+    /// even if it is an error.
     Get {
         /// The object that the data is for.
         key: ObjectKey,
@@ -217,17 +210,17 @@ pub enum Action {
     After {
         /// The objects whose earlier writes in the same list must succeed.
         prerequisites: Vec<ObjectKey>,
-        /// The action, which is no `After` itself.
+        /// The action itself, which is never another `After`.
         action: Box<Self>,
     },
 }
 
 impl Action {
-    /// The same action, which goes out only if all earlier writes of its list to these objects
-    /// succeed.
+    /// Makes the action conditional: it is sent only if all earlier writes to these objects in the
+    /// same list succeed.
     ///
-    /// An object without such a write holds nothing back. An Event that reports a success needs the
-    /// write as its prerequisite.
+    /// An object without such a write does not block the action. An Event that reports a success
+    /// must have the write as its prerequisite.
     #[must_use]
     pub fn after(self, objects: impl IntoIterator<Item = ObjectKey>) -> Self {
         let (mut prerequisites, action) = self.into_parts();
@@ -238,7 +231,7 @@ impl Action {
         }
     }
 
-    /// This write, and an action that depends on it.
+    /// Returns this write, followed by an action that depends on it.
     pub(crate) fn then(self, next: Self) -> [Self; 2] {
         let next = next.after([self.target().clone()]);
         [self, next]
@@ -277,7 +270,6 @@ impl Action {
         }
     }
 
-    /// The action's verb.
     pub fn verb(&self) -> Verb {
         match self {
             Self::Create { .. } => Verb::Create,
@@ -342,13 +334,14 @@ impl Verb {
 /// The result of one reconcile.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Outcome {
-    /// The actions. Each may fail alone, unless [`Action::after`] ties it to others. A key is not
-    /// reconciled again until all of them are finished; at most 100 are taken at a time.
+    /// The actions. Each can fail independently unless [`Action::after`] ties it to others. At most
+    /// 100 are taken at a time, and the key is not reconciled again until all of them have
+    /// finished.
     pub actions: Vec<Action>,
     /// Reconcile again after this time even if nothing changes.
     pub requeue_after: Option<Duration>,
-    /// The least time until the next reconcile, so that a costly one takes many changes at once. A
-    /// failure and a cut at 100 actions ignore it.
+    /// The minimum time until the next reconcile, so that an expensive one handles many changes at
+    /// once. It is ignored after a failure, or if the list was truncated to 100 actions.
     pub rest: Duration,
 }
 
@@ -364,57 +357,58 @@ impl From<Vec<Action>> for Outcome {
 /// The inputs of a reconcile.
 #[derive(Clone, Copy, Debug)]
 pub struct Context<'a> {
-    /// The state.
+    /// The cluster state.
     pub view: &'a View,
-    /// The pods of that state.
+    /// An index of the pods in that state.
     pub pods: &'a PodIndex,
-    /// The time.
     pub now: Now,
-    /// The writes that the API server refused for this key.
+    /// The writes that the API server rejected for this key.
     pub refusals: &'a Refusals,
 }
 
 /// A controller: a name, its watches, and a pure function.
 pub trait Controller: fmt::Debug + Send {
-    /// The name, as in `deployment-controller`: the user is `system:controller:<name>`, and events
-    /// name it as their source.
+    /// Returns the controller's name, such as `deployment-controller`. The controller acts as the
+    /// user `system:controller:<name>`, and Events name it as their source.
     fn name(&self) -> &'static str;
 
-    /// The watches that wake it. The first watch is of its own kind.
+    /// Returns the watches that trigger the controller. The first is for its own kind.
     fn watches(&self) -> Vec<Watch>;
 
-    /// Decides for one key; the object may be gone. `&mut self` is for state that may be lost with
-    /// the leader.
+    /// Reconciles one key, whose object may have been deleted. State kept in `&mut self` is lost
+    /// when the leader changes.
     fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Outcome;
 
-    /// The Event about a lasting refusal of a write for `object`; `None` leaves it to the log.
+    /// Returns the Event for a write on behalf of `object` that was persistently rejected. With
+    /// `None`, the failure is only logged.
     ///
-    /// The default is `FailedCreate`, `FailedDelete` or `FailedUpdate`. A controller overrides it
-    /// where Kubernetes has other words.
+    /// The default reason is `FailedCreate`, `FailedDelete` or `FailedUpdate`. Controllers override
+    /// this where Kubernetes uses different wording.
     fn report(&self, object: &Object, failure: &Failure) -> Option<Action> {
         failure.warning(object)
     }
 
-    /// Gets the answer to the [`Action::Get`] at this index of the key's last actions. The key is
-    /// reconciled again after the last answer.
+    /// Receives the response to the [`Action::Get`] at this index in the key's last actions. The
+    /// key is reconciled again after the last response.
     ///
-    /// Returns other keys to reconcile, which the answer serves too.
+    /// Returns other keys to reconcile, for which the response is also useful.
     fn fetched(&mut self, _key: &ObjectKey, _index: usize, _response: &Response) -> Vec<ObjectKey> {
         Vec::new()
     }
 
-    /// A reconcile of this key panicked: drops all that is remembered of the key, because it may be
-    /// half changed. A controller that remembers something of each key implements this method; what
-    /// it remembers of others is untouched by a reconcile.
+    /// Drops all state kept for a key after its reconcile panicked, because that state may be half
+    /// updated. Every controller with per-key state must implement this. A reconcile does not touch
+    /// the state of other keys.
     fn forget(&mut self, _key: &ObjectKey) {}
 
-    /// Takes the last state of an object that the store has deleted. Only the garbage collector
-    /// listens.
+    /// Receives the last state of an object that the store has deleted. Only the garbage collector
+    /// uses this.
     fn deleted(&mut self, _view: &View, _object: &Object) {}
 
-    /// Takes a node's heartbeat. Only node lifecycle listens.
+    /// Receives a node's heartbeat. Only the node lifecycle controller uses this.
     fn heartbeat(&mut self, _node: &str, _now: Now) {}
 
-    /// The machine slept, or its clock was set: heartbeats during that time do not count as missed.
+    /// Called after the machine was suspended or its clock was set. Heartbeats during that time
+    /// must not count as missed.
     fn clock_jumped(&mut self, _now: Now) {}
 }

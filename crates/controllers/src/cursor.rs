@@ -1,4 +1,4 @@
-//! A place in the changes of one resource, for state that follows the store.
+//! A position in the changes of one resource, for derived state that follows the store.
 
 use coracle_api::{GroupResource, Revision};
 use coracle_store::{Change, View};
@@ -8,8 +8,8 @@ use coracle_store::{Change, View};
 pub(crate) struct Cursor(Option<Revision>);
 
 impl Cursor {
-    /// The changes since the last call. `None` at the first call and after the window expired: the
-    /// caller must rebuild its state.
+    /// Returns the changes since the last call. Returns `None` on the first call or if the watch
+    /// window has expired, in which case the caller must rebuild its state.
     pub(crate) fn advance(&mut self, view: &View, resource: &GroupResource) -> Option<Vec<Change>> {
         let seen = self.0.replace(view.revision())?;
         if seen == view.revision() {

@@ -1,7 +1,7 @@
-//! CustomResourceDefinitions: one controller accepts their names, and another deletes their objects
-//! before they go.
+//! CustomResourceDefinitions. One controller accepts their names, and another deletes a CRD's
+//! objects before the CRD itself is removed.
 //!
-//! Both read the view's registry and never parse a schema. Reasons and messages are those of
+//! Both read the view's registry and never parse a schema. The reasons and messages follow
 //! `k8s.io/apiextensions-apiserver`.
 
 use std::collections::BTreeSet;
@@ -20,14 +20,14 @@ use crate::manager::ACTIONS_MAX;
 use crate::object::{condition, delete, is_held_by, patch, set_condition};
 use crate::{Action, Context, Controller, Outcome, Watch};
 
-/// A reconcile reads all names of a group. The controller rests this long for each hundred
-/// definitions in the group.
+/// The pause between reconciles, per hundred CRDs in the group. Each reconcile reads all the names
+/// in a group.
 const REST: Duration = Duration::from_millis(2);
 
 /// Sets `status.acceptedNames` and the conditions `NamesAccepted`, `Established` and
 /// `KubernetesAPIApprovalPolicyConformant`.
 ///
-/// Its key is the API group, so that two definitions never get the same name.
+/// Its key is the API group, so that two CRDs can never be given the same name.
 #[derive(Debug, Default)]
 pub(crate) struct CrdNamingController;
 
@@ -76,7 +76,7 @@ impl Controller for CrdNamingController {
 /// A name, and whether it names a kind. Kinds and resources do not conflict with each other.
 type Name<'a> = (bool, &'a str);
 
-/// Each field of the names, with the reason of its conflict.
+/// Each name field, with the condition reason for a conflict in it.
 const NAMES: [(&str, &str); 5] = [
     ("plural", "PluralConflict"),
     ("singular", "SingularConflict"),
@@ -107,7 +107,8 @@ fn is_up_to_date(definition: &Definition) -> bool {
         && approval(definition).is_none_or(|(.., message)| recorded() == message)
 }
 
-/// Status, reason and message of the approval that the groups of the Kubernetes project need.
+/// Returns the status, reason and message of the approval condition, which the Kubernetes project's
+/// own API groups require.
 fn approval(definition: &Definition) -> Option<(&'static str, &'static str, String)> {
     const ANNOTATION: Fields = Fields::Only(&[(
         "annotations",
@@ -132,8 +133,8 @@ fn approval(definition: &Definition) -> Option<(&'static str, &'static str, Stri
     )
 }
 
-/// Gives a definition each name that is free. A name that the definition gives up stays taken until
-/// the next reconcile.
+/// Accepts each of a CRD's names that is free. A name that the CRD gives up stays taken until the
+/// next reconcile.
 fn accept<'a>(
     definition: &'a Definition,
     taken: &mut BTreeSet<Name<'a>>,
@@ -161,6 +162,8 @@ fn accept<'a>(
     };
     if let Some((reason, message)) = conflict {
         set("NamesAccepted", "False", reason, &message);
+        // A later conflict does not revoke `Established`: the CRD keeps the names that it already
+        // had.
         if !definition.has_condition("Established") {
             set(
                 "Established",
@@ -201,7 +204,7 @@ fn accept<'a>(
     })
 }
 
-/// Deletes the objects of a terminating definition, then removes the definition's finalizer.
+/// Deletes the objects of a terminating CRD, then removes the CRD's finalizer.
 #[derive(Debug, Default)]
 pub(crate) struct CrdFinalizer;
 
@@ -239,8 +242,8 @@ impl Controller for CrdFinalizer {
                 .take_while(|_| remain);
             let standing = all.filter(|object| !object.is_terminating());
             let batch = refusals.pick(standing, ACTIONS_MAX, |object| object.key());
-            // A batch has refused objects only when no others are left, and then not always the
-            // same ones.
+            // A batch includes rejected objects only when no others are left, and not always the
+            // same ones. So search the whole list, to keep the message stable.
             let is_refused = batch
                 .iter()
                 .any(|object| refusals.message(object.key()).is_some());
@@ -310,7 +313,7 @@ impl Controller for CrdFinalizer {
 
 fn terminating_definition_of(view: &View, object: &Object) -> Vec<ObjectKey> {
     let resource = &object.key().resource;
-    // Every custom group has a dot, so changes of pods and workloads cost no look-up.
+    // Every custom group contains a dot, so changes to pods and workloads need no lookup.
     if !resource.group.contains('.') {
         return Vec::new();
     }

@@ -1,7 +1,7 @@
-//! The rule by which a list of actions goes to the API server: an action waits only for the actions
+//! Orders a list of actions on their way to the API server. Each action waits only for the actions
 //! that it depends on.
 //!
-//! The leader and the controllers' test harness both use it. It sends nothing itself.
+//! Both the leader and the controllers' test harness use this module. It sends nothing itself.
 
 use std::collections::BTreeMap;
 
@@ -13,10 +13,10 @@ use crate::{Action, Verb};
 /// succeed.
 pub type ActionResult = Option<Result<(), Status>>;
 
-/// The actions of one reconcile or one scheduling decision, on their way.
+/// The in-progress actions of one reconcile or scheduling decision.
 ///
-/// An [`Action::After`] goes out once its prerequisites have succeeded. Writes to one object go out
-/// one after the other, also after a refusal. All other actions go out at once.
+/// An [`Action::After`] is sent once its prerequisites have succeeded. Writes to the same object
+/// are sent one at a time, even if one is rejected. All other actions are sent immediately.
 #[derive(Debug)]
 pub struct Execution {
     steps: Vec<Step>,
@@ -29,7 +29,7 @@ struct Step {
     previous: Option<usize>,
     /// The indexes of the writes that must succeed first.
     prerequisites: Vec<usize>,
-    /// The action, until it goes out.
+    /// The action, until it is sent.
     action: Option<Action>,
     is_finished: bool,
     result: ActionResult,
@@ -68,7 +68,7 @@ impl Execution {
         }
     }
 
-    /// Takes the first action that may go out now, with its index. It is never an
+    /// Takes the first action that can be sent now, with its index. It is never an
     /// [`Action::After`].
     pub fn next_ready(&mut self) -> Option<(usize, Action)> {
         for index in 0..self.steps.len() {
@@ -86,13 +86,15 @@ impl Execution {
             if may_go {
                 return action.map(|action| (index, action));
             }
+            // A prerequisite failed, so the action is dropped. Its dependents come later in the
+            // list, so this same pass reaches them.
             step.is_finished = true;
         }
         None
     }
 
-    /// Takes the answer to the action of an index. The deletion of an object that is gone already
-    /// counts as a success.
+    /// Records the result of the action at `index`. Deleting an object that no longer exists counts
+    /// as a success.
     pub fn answered(&mut self, index: usize, result: Result<(), Status>) {
         let step = &mut self.steps[index];
         let is_gone =
@@ -101,8 +103,8 @@ impl Execution {
         step.result = Some(if is_gone { Ok(()) } else { result });
     }
 
-    /// Whether every action is answered or dropped. Ask after [`Self::next_ready`] has returned
-    /// `None`.
+    /// Whether every action has completed or been dropped. Call this after [`Self::next_ready`] has
+    /// returned `None`.
     pub fn is_finished(&self) -> bool {
         self.steps.iter().all(|step| step.is_finished)
     }

@@ -1,8 +1,8 @@
 //! One pure reconciler per controller, and the queue that feeds them.
 //!
-//! A controller reads a [`coracle_store::View`] and returns [`Action`]s: it cannot write, wait or
-//! read a clock. The engine passes its actions through the API server like any client's, as
-//! `system:controller:<name>`.
+//! A controller reads a [`coracle_store::View`] and returns [`Action`]s; it cannot write, wait or
+//! read a clock. The engine sends its actions through the API server like those of any other
+//! client, as the user `system:controller:<name>`.
 
 #![cfg_attr(
     test,
@@ -45,7 +45,7 @@ pub use pod_index::PodIndex;
 pub use queue::{Queue, QueueStatistics};
 pub use refusals::{Failure, Refusals};
 
-/// The controllers whose work kube-apiserver and etcd do in Kubernetes.
+/// Returns the controllers whose work is done by kube-apiserver and etcd in Kubernetes.
 pub fn of_api_server() -> Vec<Box<dyn Controller>> {
     vec![
         Box::new(custom_resource_definition::CrdNamingController),
@@ -54,9 +54,10 @@ pub fn of_api_server() -> Vec<Box<dyn Controller>> {
     ]
 }
 
-/// Every controller; `root_ca` is the certificate (PEM) that `kube-root-ca.crt` publishes.
+/// Returns all controllers. `root_ca` is the PEM certificate to publish in `kube-root-ca.crt`.
 pub fn all(root_ca: &str, rng: &mut Rng) -> Vec<Box<dyn Controller>> {
-    // Each further fork of `rng` itself would move the recorded seeds of the simulation.
+    // Fork from a copy: any further fork of `rng` itself would invalidate the simulation's recorded
+    // seeds.
     let mut names = rng.clone().fork();
     vec![
         Box::new(apps::deployment::DeploymentController),

@@ -1,12 +1,12 @@
-//! Runs all controllers: it takes changes and returns actions, and never has two reconciles of one
-//! key in flight.
+//! Runs all controllers. The manager takes changes and returns actions, and never has two
+//! reconciles of the same key in flight.
 //!
-//! The engine executes the actions and reports their results to the manager. A lasting refusal gets
-//! an Event, and the key is retried.
+//! The engine executes the actions and reports their results to the manager. A persistent rejection
+//! produces an Event, and the key is retried.
 //!
-//! A controller that panics on one object loses that object and nothing else. The object gets an
-//! Event, and the controller tries again as after a failure, with a back-off. State stays sound,
-//! because a reconcile changes only its controller's state for that key, which the manager drops
+//! A controller that panics on one object affects only that object. The object gets an Event, and
+//! the controller retries with backoff, as after any failure. State stays consistent, because a
+//! reconcile changes only its controller's state for that key, which the manager drops
 //! ([`Controller::forget`]).
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,28 +23,28 @@ use crate::object::warning;
 use crate::queue::{Queue, QueueStatistics, Slot};
 use crate::{Action, ActionResult, Context, Controller, Failure, PodIndex, Refusals, Verb, Watch};
 
-/// How many actions of one key are taken at a time: a step that turns them into requests stays
-/// under a millisecond.
+/// The maximum number of actions taken from one reconcile, so that turning them into requests takes
+/// less than a millisecond.
 pub(crate) const ACTIONS_MAX: usize = 100;
-/// How many objects of a resync are looked at in one call, for the same reason.
+/// The maximum number of objects that one call visits during a resync, to keep each call short.
 const OBJECTS_PER_SLICE: usize = 256;
-/// The waits after failures: the values of client-go's controller rate limiter.
+/// The delays after failures, with the values of client-go's controller rate limiter.
 const BACKOFF: Backoff = Backoff::new(BACKOFF_INITIAL, BACKOFF_MAX);
 const BACKOFF_INITIAL: Duration = Duration::from_millis(5);
 const BACKOFF_MAX: Duration = Duration::from_secs(1000);
-/// The longest back-off of a key that has other work besides its refused actions.
+/// The maximum backoff for a key that has other work besides its rejected actions.
 const BUSY_BACKOFF_MAX: Duration = Duration::from_secs(1);
 
-/// The id of one reconcile's actions until they are finished.
+/// Identifies the actions of one reconcile until they have finished.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct WorkId(pub u64);
 
 /// The actions of one reconcile.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Work {
-    /// The caller passes it to [`Manager::finished`].
+    /// The id to pass to [`Manager::finished`].
     pub id: WorkId,
-    /// The controller's name: the user is `system:controller:<name>`.
+    /// The controller's name. The actions run as the user `system:controller:<name>`.
     pub controller: &'static str,
     /// The actions, for an [`crate::Execution`]; never empty.
     pub actions: Vec<Action>,
@@ -54,7 +54,7 @@ pub struct Work {
 struct InFlight {
     slot: Slot,
     attempts: Vec<(Verb, ObjectKey)>,
-    /// There was more to do than was taken.
+    /// Whether the reconcile returned more actions than were taken.
     cut: bool,
 }
 
@@ -70,24 +70,25 @@ pub struct Manager {
     pods: PodIndex,
     queue: Queue,
     in_flight: BTreeMap<WorkId, InFlight>,
-    /// Keys whose actions are not finished, and whether they changed meanwhile.
+    /// The keys with unfinished actions, and whether each has changed in the meantime.
     busy: BTreeMap<Slot, bool>,
-    /// The refusals of each key, until it has nothing left to do.
+    /// The rejected writes of each key, kept until the key has nothing left to do.
     refusals: BTreeMap<Slot, Refusals>,
-    /// Lasting refusals, which [`Self::next`] turns into Events.
+    /// Persistent rejections, which [`Self::next`] turns into Events.
     unreported: Vec<(Slot, Failure)>,
     next_id: u64,
-    /// Objects that a watch (its place in `watches`) panicked on: the watch is asked about them
-    /// again.
+    /// The objects on which a watch panicked, each with the watch's index in `watches`. They are
+    /// passed to the watch again later.
     unheard: Queue,
-    /// Events about panics and refusals, which go out with the next work. No key waits for them.
+    /// Events about panics and rejections, which are sent with the next work. No key waits for
+    /// them.
     faults: Vec<Work>,
-    /// The latest time that the manager was told.
+    /// The most recent time passed to the manager.
     now: Instant,
 }
 
 impl Manager {
-    /// A manager of these controllers with an empty queue. Call [`Self::resync`] first.
+    /// Creates a manager for these controllers with an empty queue. Call [`Self::resync`] first.
     pub fn new(controllers: Vec<Box<dyn Controller>>) -> Self {
         let watches = controllers
             .iter()
@@ -117,7 +118,7 @@ impl Manager {
         }
     }
 
-    /// Takes note of a change; `view` is a state that has it.
+    /// Queues the keys that a change affects. `view` must include the change.
     pub fn observe(&mut self, view: &View, change: &Change) {
         self.pods.follow(view);
         match (&change.old, &change.new) {
@@ -148,8 +149,8 @@ impl Manager {
         !self.pods.is_complete() || !self.sweep.is_over()
     }
 
-    /// The machine slept, or its clock was set: everything is reconciled anew, with deadlines from
-    /// the stored objects.
+    /// Handles a suspend of the machine or a change of its clock. Everything is reconciled again,
+    /// with deadlines recomputed from the stored objects.
     pub fn clock_jumped(&mut self, view: &View, now: Now) {
         for controller in &mut self.controllers {
             controller.clock_jumped(now);
@@ -157,7 +158,7 @@ impl Manager {
         self.resync(view);
     }
 
-    /// Takes a node's heartbeat.
+    /// Passes a node's heartbeat to the controllers.
     pub fn heartbeat(&mut self, node: &str, now: Now) {
         for controller in &mut self.controllers {
             controller.heartbeat(node, now);
@@ -170,7 +171,8 @@ impl Manager {
         self.pods.follow(view);
         self.pods.load(view, OBJECTS_PER_SLICE);
         if !self.pods.is_complete() {
-            // A workload would replace the pods that the index still lacks.
+            // With an incomplete index, a workload controller would create replacements for pods
+            // that already exist.
             return Vec::new();
         }
         for object in self.sweep.next(view, OBJECTS_PER_SLICE) {
@@ -185,6 +187,7 @@ impl Manager {
             let Some(slot) = self.queue.pop(now.mono) else {
                 break;
             };
+            // The key's actions are still in flight. `finished` queues it again.
             if let Some(changed) = self.busy.get_mut(&slot) {
                 *changed = true;
                 continue;
@@ -195,8 +198,8 @@ impl Manager {
         works
     }
 
-    /// The action at `index` of `id` was answered. The controller hears only of the answers to its
-    /// reads.
+    /// Records the response to the action at `index` of `id`. Only responses to reads are passed to
+    /// the controller.
     pub fn answered(&mut self, id: WorkId, index: usize, response: &Response) {
         if let Some(InFlight { slot, attempts, .. }) = self.in_flight.get(&id)
             && matches!(attempts.get(index), Some((Verb::Get, _)))
@@ -204,12 +207,13 @@ impl Manager {
             for key in self.controllers[slot.0].fetched(&slot.1, index, response) {
                 self.queue.add((slot.0, key));
             }
+            // Mark the key as changed, so that it is reconciled again with the data.
             self.busy.insert(slot.clone(), true);
         }
     }
 
-    /// Takes the results of the actions of `id`, in their order. The manager ignores an unknown id,
-    /// such as that of an earlier leader.
+    /// Records the results of the actions of `id`, in order. An unknown id, such as one from an
+    /// earlier leader, is ignored.
     pub fn finished(&mut self, now: Now, id: WorkId, results: Vec<ActionResult>) {
         self.now = now.mono;
         let Some(InFlight {
@@ -248,14 +252,15 @@ impl Manager {
             }
             return;
         }
-        // One Event stands for all refusals of a verb on a resource.
+        // One Event stands for all rejections with the same verb and resource.
         let mut kinds = BTreeSet::new();
         let news = failures
             .iter()
             .filter(|one| one.is_lasting() && kinds.insert((one.verb, &one.target.resource)));
         self.unreported
             .extend(news.map(|failure| (slot.clone(), failure.clone())));
-        // A newly refused object goes last next time, which may make room for another.
+        // Retry soon if the key changed or an object was newly rejected. That object comes last
+        // next time, which may make room for another.
         if self
             .refusals
             .entry(slot.clone())
@@ -268,7 +273,7 @@ impl Manager {
         self.queue.add_after_failure(slot, BACKOFF, now.mono);
     }
 
-    /// When to call [`Self::next`]; [`Instant::ZERO`] means at once.
+    /// Returns when to call [`Self::next`]. [`Instant::ZERO`] means immediately.
     pub fn next_wakeup(&self) -> Option<Instant> {
         if self.is_resyncing() || !self.faults.is_empty() || !self.unreported.is_empty() {
             return Some(Instant::ZERO);
@@ -279,7 +284,7 @@ impl Manager {
             .min()
     }
 
-    /// The figures of each controller's queue, by its name.
+    /// Returns the statistics of each controller's queue, by controller name.
     pub fn statistics(&self) -> Vec<(&'static str, QueueStatistics)> {
         self.controllers
             .iter()
@@ -288,7 +293,7 @@ impl Manager {
             .collect()
     }
 
-    /// The places in `watches` of a resource's watches.
+    /// Returns the indexes in `watches` of the watches on a resource.
     fn watches_of(&mut self, resource: &GroupResource) -> Arc<[usize]> {
         if let Some(known) = self.interested.get(resource) {
             return Arc::clone(known);
@@ -304,14 +309,14 @@ impl Manager {
         places
     }
 
-    /// Asks the watches about an object.
+    /// Queues the keys that the watches return for an object.
     fn wake(&mut self, view: &View, object: &Object) {
         for &at in &*self.watches_of(&object.key().resource) {
             self.ask(view, at, object);
         }
     }
 
-    /// Asks each watch about the states that it needs.
+    /// Like `wake`, for an update. Each watch receives only the states that it needs.
     fn wake_for_update(&mut self, view: &View, old: &Object, new: &Object) {
         let metadata_differs = old.metadata() != new.metadata();
         for &at in &*self.watches_of(&new.key().resource) {
@@ -348,8 +353,8 @@ impl Manager {
         }
     }
 
-    /// Asks again about the objects on which a watch panicked: the object or the view may have
-    /// changed since.
+    /// Retries the watches that panicked on an object, since the object or the view may have
+    /// changed.
     fn ask_again(&mut self, view: &View, budget: usize) {
         for _ in 0..budget {
             let Some((at, key)) = self.unheard.pop(self.now) else {
@@ -364,8 +369,8 @@ impl Manager {
         }
     }
 
-    /// Tells of a panic in the log, and by an Event on the object. The text of the panic may quote
-    /// other objects, so only the log has it.
+    /// Reports a panic in the log and with an Event on the object. The panic message may quote
+    /// other objects, so it appears only in the log.
     fn say_panicked(&mut self, view: &View, index: usize, key: &ObjectKey, panic: &str) {
         let name = self.controllers[index].name();
         tracing::error!(controller = name, %key, panic, "a controller panicked on an object, and will try again");
@@ -385,11 +390,11 @@ impl Manager {
         });
     }
 
-    /// Tells of a refusal by an Event on the reconciled object, or else in the log.
+    /// Reports a rejection with an Event on the reconciled object, or else in the log.
     fn report(&mut self, view: &View, (index, key): &Slot, failure: &Failure) {
         let controller = &self.controllers[*index];
         let name = controller.name();
-        // An Event about an Event that cannot be deleted would get Events of its own.
+        // Never report on an Event. One that cannot be deleted would keep producing new Events.
         let object = view.object(key).filter(|_| key.resource != EVENTS);
         match caught(|| controller.report(object?, failure)) {
             Ok(Some(event)) => {
@@ -400,6 +405,7 @@ impl Manager {
                     actions: vec![event],
                 });
             }
+            // Conflicts are routine, and not worth a log line.
             Ok(None) if failure.status.code == 409 => {}
             Ok(None) => {
                 tracing::warn!(controller = name, %key, why = failure.describe().1, "the API server refused a write");

@@ -1,4 +1,4 @@
-//! The controllers' view of a Node. It is narrow, because each change of a pod reads the pod's
+//! The controllers' view of a Node. It is kept small, because every pod change reads the pod's
 //! node.
 
 use std::sync::Arc;
@@ -15,9 +15,9 @@ use serde_json::Value;
 #[derive(Debug, Deserialize)]
 #[serde(from = "Parts")]
 pub(crate) struct NodeHealth {
-    /// The status of the condition `Ready`, empty without it.
+    /// The status of the `Ready` condition; empty if there is none.
     pub(crate) ready: String,
-    /// Whether it has a `NoExecute` taint.
+    /// Whether the node has a `NoExecute` taint.
     pub(crate) evicts: bool,
 }
 

@@ -1,9 +1,9 @@
-//! Silent nodes, and the effects of a node's conditions on its pods.
+//! Detects unresponsive nodes, and applies the effects of a node's conditions to its pods.
 //!
-//! Heartbeats are not objects: the engine calls [`Controller::heartbeat`], and only a transition is
-//! written. A new leader has no heartbeats yet, so every node gets a whole grace period from then,
-//! and again after the clock jumped. A node that is heard of again reports its own conditions; this
-//! controller never writes that one is ready.
+//! Heartbeats are not objects: the engine calls [`Controller::heartbeat`], and only transitions are
+//! written. A new leader has not received any heartbeats yet, so every node gets a full grace
+//! period, as it does after a clock jump. A node that comes back reports its own conditions; this
+//! controller never marks a node as ready.
 
 pub(crate) mod taint_eviction;
 
@@ -29,21 +29,22 @@ use crate::{Action, Context, Controller, Outcome, Watch};
 
 /// How long a new node may take to report for the first time.
 const STARTUP_GRACE: Duration = Duration::from_mins(1);
-/// A check that comes this late shows a busy leader, which may not have taken its heartbeats
+/// A check that runs this late indicates a busy leader, which may not have processed its heartbeats
 /// either.
 const LATE: Duration = Duration::from_secs(2);
-/// How far apart evictions of nodes are (0.1 nodes a second), and in a large cluster of which more
-/// than half is ill (0.01).
+/// The interval between node evictions (0.1 nodes per second). A large cluster with more than half
+/// of its nodes unhealthy uses the longer interval (0.01).
 const EVICTION_INTERVAL: Duration = Duration::from_secs(10);
 const EVICTION_INTERVAL_ILL: Duration = Duration::from_secs(100);
-/// A cluster is unhealthy when more than two nodes, and this share of all, are not ready. A small
-/// unhealthy cluster evicts nothing.
+/// A cluster is unhealthy if more than two nodes, and at least this percentage of all nodes, are
+/// not ready. A small unhealthy cluster evicts nothing.
 const ILL_PERCENT: usize = 55;
 const SMALL_CLUSTER: usize = 50;
-/// How many pods are marked at once, with an event each: this fits the manager's bound.
+/// The maximum number of pods marked not ready at once. With one Event each, they fit within the
+/// manager's limit.
 const PODS_MAX: usize = 40;
 
-/// Conditions that keep pods away, the status in which they do, and the taint that says so.
+/// The node conditions that prevent scheduling when true, each with its taint.
 const PRESSURES: [(&str, &str); 4] = [
     ("MemoryPressure", MEMORY_PRESSURE),
     ("DiskPressure", "node.kubernetes.io/disk-pressure"),
@@ -54,17 +55,16 @@ const PRESSURES: [(&str, &str); 4] = [
     ),
 ];
 
-/// Labels with their names from before Kubernetes 1.14, which every node still has: old manifests
-/// choose nodes by them.
+/// Labels paired with their names from before Kubernetes 1.14. Every node still has the old ones,
+/// because old manifests select nodes by them.
 const OLD_LABELS: [(&str, &str); 2] = [(OS_LABEL, BETA_OS_LABEL), (ARCH_LABEL, BETA_ARCH_LABEL)];
 
-/// The fields to read of a node.
+/// The fields of a Node that this controller reads.
 const FIELDS: Fields = Fields::Only(&[
     ("spec", Fields::All),
     ("status", Fields::Only(&[("conditions", Fields::All)])),
 ]);
 
-/// The node lifecycle controller.
 #[derive(Debug, Default)]
 pub(crate) struct NodeLifecycleController {
     /// The time of each node's last heartbeat, or of its first appearance.
@@ -77,9 +77,9 @@ pub(crate) struct NodeLifecycleController {
     registered: BTreeMap<String, Option<Uid>>,
     /// When the next node may be evicted.
     next_eviction: Instant,
-    /// When each node's silence should be checked next.
+    /// When each node should next be checked for missed heartbeats.
     due: BTreeMap<Arc<str>, Instant>,
-    /// The nodes that are not ready or silent, as of `cursor`.
+    /// The nodes that are not ready or are unreachable, as of `cursor`.
     ill: BTreeSet<Arc<str>>,
     cursor: Cursor,
 }
@@ -98,7 +98,7 @@ impl Controller for NodeLifecycleController {
     }
 
     fn heartbeat(&mut self, node: &str, now: Now) {
-        // Only nodes that exist are remembered: a stranger's heartbeat must not fill the memory.
+        // Record only known nodes, so that unknown senders cannot fill up memory.
         if let Some(heard) = self.heard.get_mut(node) {
             *heard = now.mono;
         }
@@ -122,7 +122,7 @@ impl Controller for NodeLifecycleController {
                 ..Outcome::default()
             };
         }
-        // The values of thousands of nodes would displace all others in the view's cache.
+        // Bypass the view's cache, where thousands of decoded nodes would evict everything else.
         let value = object.fields(FIELDS);
         let node = Node(&value);
         let mut actions = Vec::new();
@@ -141,8 +141,8 @@ impl Controller for NodeLifecycleController {
             .entry(name.to_owned())
             .or_insert(context.now.mono);
         if before.is_some_and(|before| before != ready) && ready != "Unknown" {
-            // Only the node itself says whether it is ready: that is a sign of life, though its
-            // next heartbeat is still to come.
+            // Only the node itself sets `Ready` to true or false, so this change counts as a
+            // heartbeat.
             *heard = context.now.mono;
         }
         let never_reported = !node.ready().exists();
@@ -159,8 +159,8 @@ impl Controller for NodeLifecycleController {
         if deadline > context.now.mono {
             self.due.insert(Arc::clone(&key.name), deadline);
         } else if is_late {
-            // The node gets the time for one more heartbeat. That check has no entry in `due`, so a
-            // busy leader still finds dead nodes.
+            // Give the node time for one more heartbeat. The next check has no entry in `due` and
+            // so cannot be late, which means that a busy leader still detects dead nodes.
             *heard = *heard
                 + context.now.mono.saturating_since(deadline)
                 + context.view.settings().heartbeat_interval();
@@ -171,7 +171,7 @@ impl Controller for NodeLifecycleController {
         {
             let message = format!("Node {name} status is now: NodeNotReady");
             actions.extend(action.then(notice(object, "NodeNotReady", message)));
-            // Taints follow the condition, at the next look.
+            // The taints follow in the next reconcile, once the condition is stored.
             return actions.into();
         }
         let (evict, wait) = self.may_evict(context, node);
@@ -210,14 +210,15 @@ impl Controller for NodeLifecycleController {
     }
 }
 
-/// The settings concern every node.
+/// Returns all nodes, because the settings affect every one.
 fn all_nodes(view: &View, _settings: &Object) -> Vec<ObjectKey> {
     view.list(&NODES, None)
         .map(|node| node.key().clone())
         .collect()
 }
 
-/// A pod of a node that is not ready: it may have come to the node after that, or turned ready.
+/// Returns a pod's node if that node is not ready. The pod may have been bound, or become ready,
+/// after the node's pods were marked.
 fn silent_node_of_pod(view: &View, pod: &Object) -> Vec<ObjectKey> {
     let silent = NodeHealth::under(view, pod)
         .is_some_and(|node| !node.ready.is_empty() && node.ready != "True");
@@ -228,7 +229,7 @@ fn silent_node_of_pod(view: &View, pod: &Object) -> Vec<ObjectKey> {
     }
 }
 
-/// The conditions of a silent node; `None` when they are unknown already.
+/// Sets the conditions of an unresponsive node to `Unknown`. Returns `None` if they already are.
 fn mark_unknown(
     context: Context<'_>,
     node: &Object,
@@ -267,8 +268,8 @@ fn mark_unknown(
 }
 
 impl NodeLifecycleController {
-    /// The end of the grace of an unchanged, healthy node, unless it has passed. Such a node needs
-    /// no decoding.
+    /// Returns when the grace period of an unchanged, healthy node expires, unless it already has.
+    /// Such a node does not need to be decoded.
     fn healthy_until(&self, context: Context<'_>, node: &Object) -> Option<Instant> {
         let name: &str = &node.key().name;
         let heard = self
@@ -279,8 +280,8 @@ impl NodeLifecycleController {
         (deadline > context.now.mono).then_some(deadline)
     }
 
-    /// How many nodes are not ready or silent. It reads only the nodes that changed since the last
-    /// count.
+    /// Counts the nodes that are not ready or are unreachable, reading only those that changed
+    /// since the last count.
     fn count_ill(&mut self, view: &View) -> usize {
         let changes = self.cursor.advance(view, &NODES);
         let nodes: Vec<&Arc<Object>> = if let Some(changes) = &changes {
@@ -303,11 +304,12 @@ impl NodeLifecycleController {
         self.ill.len()
     }
 
-    /// Whether pods may be driven off this node now, and when to ask again.
+    /// Returns whether pods may be evicted from this node now and, if not, when to check again.
     fn may_evict(&mut self, context: Context<'_>, node: Node<'_>) -> (bool, Option<Duration>) {
         let Some(key) = silence_taint(node) else {
             return (false, None);
         };
+        // The rate limit applies only to adding the taint. A node that already has it keeps it.
         if has_taint(node, key, "NoExecute") {
             return (true, None);
         }
@@ -315,7 +317,8 @@ impl NodeLifecycleController {
         let ill = self.count_ill(context.view);
         let mostly_ill = ill > 2 && ill * 100 >= ILL_PERCENT * total;
         if ill == total || (mostly_ill && total <= SMALL_CLUSTER) {
-            // If no node is ready, the fault is probably the leader's: pods stay where they are.
+            // If all or most nodes are down, the fault is probably on the leader's side, so leave
+            // the pods where they are.
             return (false, Some(EVICTION_INTERVAL));
         }
         let now = context.now.mono;
@@ -332,7 +335,7 @@ impl NodeLifecycleController {
     }
 }
 
-/// The taint of a node that is not ready, or silent.
+/// Returns the taint key for a node that is not ready or is unreachable.
 fn silence_taint(node: Node<'_>) -> Option<&'static str> {
     match node.ready().status() {
         "False" => Some(NOT_READY),
@@ -347,7 +350,8 @@ fn has_taint(node: Node<'_>, key: &str, effect: &str) -> bool {
         .any(|taint| taint.key == key && taint.effect == effect)
 }
 
-/// The labels of old names that a node lacks, or that say something else than the new ones.
+/// Returns the legacy labels that a node lacks, or whose values differ from their current
+/// equivalents.
 fn old_labels(node: &Object) -> Option<Value> {
     let labels = &node.metadata().labels;
     let wrong = OLD_LABELS
@@ -359,10 +363,10 @@ fn old_labels(node: &Object) -> Option<Value> {
     (!missing.is_empty()).then(|| missing.into())
 }
 
-/// The taints of a node with those that its conditions stand for; all others stay. `None` when it
-/// has just these.
+/// Returns a node's taints, updated to match its conditions; other taints are preserved. Returns
+/// `None` if nothing changes.
 fn taints(context: Context<'_>, node: Node<'_>, evict: bool) -> Option<Value> {
-    // Until it reports it keeps the taint that it registered with.
+    // A node keeps the taint that it registered with until it first reports its status.
     node.ready().present()?;
     let mut wanted: Vec<(&str, &str)> = Vec::new();
     if let Some(key) = silence_taint(node) {
@@ -410,7 +414,8 @@ fn taints(context: Context<'_>, node: Node<'_>, evict: bool) -> Option<Value> {
     })
 }
 
-/// Pods of a silent node count as not ready, so that services leave them out.
+/// Marks the pods of a node that is not ready as not ready too, so that Services stop routing to
+/// them.
 fn mark_pods(context: Context<'_>, node: &str) -> Vec<Action> {
     let pods = context
         .view

@@ -1,5 +1,4 @@
-//! Small things that every controller does with objects: owner references, conditions, and patches
-//! of the differences.
+//! Helpers that all controllers share: owner references, conditions and minimal patches.
 
 use std::sync::Arc;
 
@@ -12,19 +11,19 @@ use serde_json::{Map, Value, json};
 
 use crate::{Action, EventRecord, EventType, Patch};
 
-/// An object as a value, out of the view's cache.
+/// Returns an object's decoded value from the view's cache.
 pub(crate) fn value_of(view: &View, object: &Arc<Object>) -> Option<Arc<Value>> {
     view.decode::<Value>(object)
 }
 
-/// The value and the object of a key.
+/// Looks up a key, and returns the object and its decoded value.
 pub(crate) fn read(view: &View, key: &ObjectKey) -> Option<(Arc<Object>, Arc<Value>)> {
     let object = Arc::clone(view.object(key)?);
     let value = value_of(view, &object)?;
     Some((object, value))
 }
 
-/// The value of a label, empty without it.
+/// Returns the value of a label, or an empty string if it is absent.
 pub(crate) fn label<'a>(object: &'a Object, name: &str) -> &'a str {
     object
         .metadata()
@@ -45,7 +44,7 @@ pub(crate) fn from_template(template: &Value, gvk: &Gvk, name: &str) -> Value {
     json!({"apiVersion": gvk.api_version(), "kind": gvk.kind, "metadata": metadata, "spec": template["spec"]})
 }
 
-/// The reference of a managing controller.
+/// Builds the owner reference that marks `owner` as an object's controller.
 pub(crate) fn controller_reference(owner: &Object, gvk: &Gvk) -> Value {
     json!({
         "apiVersion": gvk.api_version(),
@@ -57,8 +56,8 @@ pub(crate) fn controller_reference(owner: &Object, gvk: &Gvk) -> Value {
     })
 }
 
-/// The owner references that `keep` accepts, as values; null where there are none left, which a
-/// merge patch takes for absent.
+/// Returns the owner references that `keep` accepts, followed by `more`. An empty result is null,
+/// which removes the field in a merge patch.
 pub(crate) fn owner_references(
     object: &Object,
     keep: impl Fn(&OwnerReference) -> bool,
@@ -85,8 +84,8 @@ pub(crate) fn owner_references(
     }
 }
 
-/// A list of finalizers with or without `name`; null where it is empty, which a merge patch takes
-/// for absent.
+/// Returns a list of finalizers with or without `name`. An empty result is null, which removes the
+/// field in a merge patch.
 pub(crate) fn finalizers(list: &[String], name: &str, present: bool) -> Value {
     let others = list
         .iter()
@@ -114,7 +113,7 @@ pub(crate) fn set_finalizer(object: &Object, name: &str, present: bool) -> Actio
     )
 }
 
-/// The key of the managing controller, where it is of this kind.
+/// Returns the key of the object's controller, if it is of this kind.
 pub(crate) fn controller_key(
     object: &Object,
     resource: &GroupResource,
@@ -139,8 +138,8 @@ impl From<Value> for Selector {
     }
 }
 
-/// The possible adopters of an orphan: the objects of its namespace whose `spec.selector` matches
-/// its labels.
+/// Returns the possible adopters of an orphan: the objects in its namespace whose `spec.selector`
+/// matches its labels.
 pub(crate) fn selecting(view: &View, resource: &GroupResource, orphan: &Object) -> Vec<ObjectKey> {
     let labels = &orphan.metadata().labels;
     view.list(resource, Some(&orphan.key().namespace))
@@ -152,13 +151,13 @@ pub(crate) fn selecting(view: &View, resource: &GroupResource, orphan: &Object) 
         .collect()
 }
 
-/// `spec.selector`; one that cannot be read matches nothing.
+/// Parses `spec.selector`. An invalid selector matches nothing.
 pub(crate) fn selector_of(value: &Value) -> LabelSelector {
     LabelSelector::of_workload(Workload(value).spec().selector())
         .unwrap_or_else(|_| LabelSelector::nothing())
 }
 
-/// A merge patch that holds only if the object is as it was read.
+/// Builds a merge patch that applies only if the object has not changed since it was read.
 pub(crate) fn patch(object: &Object, subresource: Option<&'static str>, mut body: Value) -> Action {
     if !body["metadata"].is_object() {
         body["metadata"] = json!({});
@@ -174,8 +173,8 @@ pub(crate) fn patch(object: &Object, subresource: Option<&'static str>, mut body
     }
 }
 
-/// A patch of `status` to the wanted fields, where null means absent; `None` when all of them are
-/// so already.
+/// Builds a patch that sets the `wanted` status fields, where null means absent. Returns `None` if
+/// they already have those values.
 pub(crate) fn patch_status(object: &Object, value: &Value, wanted: Value) -> Option<Action> {
     let status = &value["status"];
     let Value::Object(wanted) = wanted else {
@@ -188,7 +187,7 @@ pub(crate) fn patch_status(object: &Object, value: &Value, wanted: Value) -> Opt
     (!changed.is_empty()).then(|| patch(object, Some("status"), json!({ "status": changed })))
 }
 
-/// A number of a status: zero is left out, as `omitempty` does.
+/// Converts a status count to JSON, omitting zero as Go's `omitempty` does.
 pub(crate) fn count(number: i64) -> Value {
     if number == 0 {
         Value::Null
@@ -197,7 +196,7 @@ pub(crate) fn count(number: i64) -> Value {
     }
 }
 
-/// Deletes an object that still is the one that was read.
+/// Deletes an object, with its uid as a precondition.
 pub(crate) fn delete(object: &Object, propagation: Option<&'static str>) -> Action {
     Action::Delete {
         key: object.key().clone(),
@@ -243,12 +242,12 @@ pub(crate) fn warning(object: &Object, reason: &'static str, message: impl Into<
     ))
 }
 
-/// A copy of an object's `status.conditions`, to change it.
+/// Returns a copy of an object's `status.conditions` for editing.
 pub(crate) fn conditions_of(object: &Value) -> Vec<Value> {
     AnyObject(object).conditions().json().to_vec()
 }
 
-/// The condition of a type. Without one, all fields of the result are absent.
+/// Returns the condition of a type. If there is none, all fields of the result are absent.
 pub(crate) fn condition<'a>(conditions: &'a [Value], r#type: &str) -> Condition<'a> {
     List::of(conditions).of_type(r#type)
 }
@@ -258,8 +257,8 @@ pub(crate) fn remove_condition(conditions: &mut Vec<Value>, r#type: &str) {
     conditions.retain(|condition| Condition(condition).r#type() != r#type);
 }
 
-/// Sets a condition; its `lastTransitionTime` stays when its status does, and nothing changes when
-/// all but the times is equal.
+/// Sets a condition. Its `lastTransitionTime` is kept unless its status changes, and nothing
+/// changes if only the times differ.
 pub(crate) fn set_condition(
     conditions: &mut Vec<Value>,
     r#type: &str,

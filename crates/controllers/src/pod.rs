@@ -1,4 +1,4 @@
-//! The controllers' view of a Pod. It is narrow, because the leader keeps one for every pod.
+//! The controllers' view of a Pod. It is kept small, because the leader holds one for every pod.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -12,7 +12,7 @@ use coracle_api::{DecodeError, Object, Uid};
 use coracle_base::Timestamp;
 use serde::{Deserialize, Deserializer};
 
-/// The annotation that says how much it costs to delete a pod, compared to others of its set.
+/// The annotation with the cost of deleting a pod, relative to the others in its set.
 const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
 
 #[derive(Debug, Default, Deserialize)]
@@ -67,7 +67,7 @@ pub(crate) struct PodStatus {
     pub(crate) phase: String,
     #[serde(rename = "podIP")]
     pub(crate) pod_ip: String,
-    /// The condition `Ready`.
+    /// The `Ready` condition.
     #[serde(rename = "conditions", deserialize_with = "ready")]
     ready: Option<Condition>,
     #[serde(deserialize_with = "nullable")]
@@ -95,7 +95,7 @@ fn nullable<'de, D: Deserializer<'de>, T: Default + Deserialize<'de>>(
     Ok(Option::deserialize(deserializer)?.unwrap_or_default())
 }
 
-/// Reads only the condition `Ready`. The others would take most of a cached pod's memory.
+/// Deserializes only the `Ready` condition. The others would take up most of a cached pod's memory.
 fn ready<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Condition>, D::Error> {
     let conditions: Vec<Condition> = nullable(deserializer)?;
     Ok(conditions
@@ -109,8 +109,8 @@ impl Pod {
         Self::of_parts(object).map_or_else(|| object.decode(), Ok)
     }
 
-    /// Reads only the annotations, the spec and the status, which skips the largest part, the
-    /// managed fields.
+    /// Decodes only the annotations, spec and status. This skips the managed fields, which are the
+    /// largest part.
     fn of_parts(object: &Object) -> Option<Self> {
         let outline = object.outline();
         let text = |name: &str| std::str::from_utf8(outline.text(name)?).ok();
@@ -129,12 +129,12 @@ impl Pod {
         })
     }
 
-    /// Whether it has ended for good.
+    /// Whether the pod is in a terminal phase.
     pub(crate) fn is_terminal(&self) -> bool {
         is_terminal(&self.status.phase)
     }
 
-    /// Whether the condition `Ready` is true.
+    /// Whether the `Ready` condition is true.
     pub(crate) fn is_ready(&self) -> bool {
         self.status
             .ready
@@ -142,7 +142,7 @@ impl Pod {
             .is_some_and(|condition| condition.status == "True")
     }
 
-    /// Since when it is ready.
+    /// Returns when the pod last became ready, if it is ready.
     pub(crate) fn ready_since(&self) -> Option<Timestamp> {
         let condition = self
             .status
@@ -152,17 +152,18 @@ impl Pod {
         Timestamp::parse(condition.last_transition_time.as_deref()?).ok()
     }
 
-    /// When it counts as available: ready for `min_ready` without a break. `None` while it is not
-    /// ready.
+    /// Returns when the pod counts as available, after being continuously ready for `min_ready`.
+    /// Returns `None` while it is not ready.
     pub(crate) fn available_at(&self, min_ready: Duration) -> Option<Timestamp> {
         match self.ready_since() {
             Some(since) => Some(since + min_ready),
+            // Without a transition time, the pod is available only if there is nothing to wait for.
             None if self.is_ready() && min_ready.is_zero() => Some(Timestamp::EPOCH),
             None => None,
         }
     }
 
-    /// How often its containers were restarted, at most.
+    /// Returns the highest restart count among the pod's containers.
     pub(crate) fn restarts(&self) -> i64 {
         self.status
             .container_statuses
@@ -172,7 +173,7 @@ impl Pod {
             .unwrap_or(0)
     }
 
-    /// The number in an annotation, where it is one from 0 to `i32::MAX`.
+    /// Returns the number in an annotation, if it is between 0 and `i32::MAX`.
     pub(crate) fn annotated_number(&self, name: &str) -> Option<i64> {
         self.metadata
             .annotations
@@ -183,7 +184,7 @@ impl Pod {
             .map(i64::from)
     }
 
-    /// The cost of its deletion; zero where the annotation is absent or no number.
+    /// Returns the pod's deletion cost, or zero if the annotation is absent or not a number.
     pub(crate) fn deletion_cost(&self) -> i64 {
         self.metadata
             .annotations
@@ -201,7 +202,7 @@ pub(crate) struct PodEntry {
 }
 
 impl PodEntry {
-    /// Its share of quotas, computed when the first quota asks.
+    /// Returns the pod's quota usage, which is computed on first use.
     pub(crate) fn usage(&self) -> Arc<Usage> {
         Arc::clone(
             self.pod
@@ -210,12 +211,12 @@ impl PodEntry {
         )
     }
 
-    /// Neither ended nor going away.
+    /// Whether the pod has neither terminated nor been deleted.
     pub(crate) fn is_active(&self) -> bool {
         !self.is_going() && !self.pod.is_terminal()
     }
 
-    /// Whether it is being deleted.
+    /// Whether the pod is being deleted.
     pub(crate) fn is_going(&self) -> bool {
         self.object.is_terminating()
     }

@@ -1,8 +1,9 @@
-//! The leader's index of pods: each decoded once for all controllers, and counted as it changes.
+//! The leader's index of pods. Each pod is decoded once for all controllers, and counts are updated
+//! as it changes.
 //!
-//! Pods with the same controller and labels form a cohort. A selector is matched once for a cohort,
-//! and a status reads its counts. The index has one entry for each stored pod. A new leader builds
-//! it in slices, and so does one that missed changes.
+//! Pods with the same controller and labels form a cohort. A selector is matched once per cohort,
+//! and statuses are computed from the cohorts' counts. The index has one entry per stored pod. A
+//! new leader builds it in slices, as does a leader that missed changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -30,7 +31,7 @@ pub struct PodIndex {
 #[derive(Debug, Default)]
 struct Namespace {
     pods: BTreeMap<NameKey, PodEntry>,
-    /// By the controller's uid. No map here is empty.
+    /// The cohorts, by controller uid and labels. No inner map is empty.
     cohorts: BTreeMap<Option<Uid>, BTreeMap<Labels, Cohort>>,
 }
 
@@ -38,11 +39,11 @@ struct Namespace {
 #[derive(Debug, Default)]
 pub(crate) struct Cohort {
     pods: BTreeMap<NameKey, PodEntry>,
-    /// Pods that have not ended and are not being deleted.
+    /// The number of pods that have not terminated and are not being deleted.
     pub(crate) active: usize,
-    /// Pods that have not ended and are being deleted.
+    /// The number of pods that have not terminated and are being deleted.
     pub(crate) terminating: usize,
-    /// Active pods that are ready.
+    /// The number of active pods that are ready.
     pub(crate) ready: usize,
     /// The same pods, counted by the time at which they became ready.
     ready_since: BTreeMap<Option<Timestamp>, usize>,
@@ -50,7 +51,7 @@ pub(crate) struct Cohort {
 }
 
 impl PodIndex {
-    /// Takes in the changes up to a view, or begins a rebuild.
+    /// Applies the changes up to `view`, or starts a rebuild if they are not available.
     pub(crate) fn follow(&mut self, view: &View) {
         let Some(changes) = self.cursor.advance(view, &PODS) else {
             self.namespaces.clear();
@@ -66,19 +67,19 @@ impl PodIndex {
         }
     }
 
-    /// Continues a rebuild with at most `room` pods of the view that it last followed.
+    /// Continues a rebuild with at most `room` pods. `view` must be the one that the index last
+    /// followed.
     pub(crate) fn load(&mut self, view: &View, room: usize) {
         for pod in self.unread.next(view, room) {
             self.put(pod);
         }
     }
 
-    /// Whether no rebuild is under way.
+    /// Whether no rebuild is in progress.
     pub(crate) fn is_complete(&self) -> bool {
         self.unread.is_over()
     }
 
-    /// The pod of a key.
     pub(crate) fn pod(&self, key: &ObjectKey) -> Option<&PodEntry> {
         self.namespaces
             .get(&key.namespace)?
@@ -158,6 +159,8 @@ impl PodIndex {
             .namespaces
             .entry(Arc::clone(&key.namespace))
             .or_default();
+        // A metadata change may move the pod to another cohort. Otherwise, `Cohort::add` replaces
+        // it in place.
         if let Some(old) = namespace.pods.insert(NameKey::of(&key.name), entry.clone())
             && old.object.metadata() != object.metadata()
         {
@@ -165,6 +168,7 @@ impl PodIndex {
         }
         let cohorts = namespace.cohorts.entry(controller_of(object)).or_default();
         let labels = &object.metadata().labels;
+        // Look up the cohort first, to avoid cloning the labels on every update.
         match cohorts.get_mut(labels) {
             Some(cohort) => cohort.add(&entry),
             None => cohorts
@@ -206,7 +210,7 @@ fn controller_of(pod: &Object) -> Option<Uid> {
 }
 
 impl Namespace {
-    /// Takes a pod out of its cohort.
+    /// Removes a pod from its cohort.
     fn leave(&mut self, entry: &PodEntry) {
         let controller = controller_of(&entry.object);
         let labels: &Labels = &entry.object.metadata().labels;
@@ -228,17 +232,18 @@ impl Namespace {
 }
 
 impl Cohort {
-    /// Its pods, ended and terminating ones too.
+    /// Returns the cohort's pods, including terminated and terminating ones.
     pub(crate) fn pods(&self) -> impl ExactSizeIterator<Item = &PodEntry> {
         self.pods.values()
     }
 
-    /// Its pods in the phase `Failed`.
+    /// Returns the cohort's pods in the `Failed` phase.
     pub(crate) fn failed(&self) -> impl Iterator<Item = &PodEntry> {
         self.failed.iter().filter_map(|name| self.pods.get(name))
     }
 
-    /// How many active pods have been ready for `min_ready`, and the time until the next one has.
+    /// Returns how many active pods have been ready for `min_ready`, and the time until the next
+    /// one will have been.
     pub(crate) fn available(
         &self,
         min_ready: Duration,
@@ -250,6 +255,8 @@ impl Cohort {
             .filter(|_| !min_ready.is_zero());
         let mut available = self.ready - undated.copied().unwrap_or(0);
         let mut next = None;
+        // Start from all ready pods and subtract the most recent ones, so that a stable cohort
+        // needs only one step.
         for (since, count) in self.ready_since.iter().rev() {
             let Some(at) = since.map(|since| since + min_ready).filter(|at| *at > now) else {
                 break;

@@ -1,38 +1,39 @@
-//! The work queue of all controllers: each key at most once, in the order of first need, with
-//! timers and back-off.
+//! The work queue shared by all controllers. It holds each key at most once, in the order first
+//! added, with timers and backoff.
 //!
-//! It knows no controller and no object: only slots.
+//! The queue knows nothing about controllers or objects, only slots.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use coracle_api::ObjectKey;
 use coracle_base::{Backoff, DelayQueue, Instant};
 
-/// How many keys of one controller stand in the common line. A deleted owner wakes all its pods,
-/// which must not delay other controllers.
+/// The maximum number of one controller's keys in the shared queue. Deleting an owner queues all
+/// its pods, which must not delay other controllers.
 const SHARE_MAX: usize = 256;
 
-/// A controller's number and a key of it.
+/// A controller's index and one of its keys.
 pub(crate) type Slot = (usize, ObjectKey);
 
-/// Slots that are ready, that wait for an instant, and that must rest.
+/// A queue of slots that are ready, delayed or paused.
 ///
-/// It holds a slot at most once in each part, so objects times controllers bound it.
+/// Each part holds a slot at most once, so its size is limited to the number of objects times the
+/// number of controllers.
 #[derive(Debug, Default)]
 pub struct Queue {
     ready: VecDeque<Slot>,
-    /// By the controller's number.
+    /// Each controller's share, by controller index.
     shares: BTreeMap<usize, Share>,
     /// The slots in `ready` and in every backlog.
     queued: BTreeSet<Slot>,
     delayed: DelayQueue<Slot>,
     resting: DelayQueue<Slot>,
-    /// Slots that were asked for while they rest.
+    /// The slots that were added while paused.
     woken: BTreeSet<Slot>,
     backoffs: BTreeMap<Slot, Backoff>,
 }
 
-/// One controller's part of the slots that are due.
+/// One controller's share of the slots that are due.
 #[derive(Debug, Default)]
 struct Share {
     in_line: usize,
@@ -41,7 +42,7 @@ struct Share {
     retries: u64,
 }
 
-/// The figures of one controller's keys, as client-go's work queue counts them.
+/// The statistics of one controller's keys, as client-go's work queue counts them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct QueueStatistics {
     /// The keys that are due and wait for a reconcile.
@@ -53,7 +54,7 @@ pub struct QueueStatistics {
 }
 
 impl Queue {
-    /// Asks for a slot; nothing happens when it is asked for already.
+    /// Adds a slot, unless it is already queued.
     pub fn add(&mut self, slot: Slot) {
         if self.resting.due(&slot).is_some() {
             self.woken.insert(slot);
@@ -69,13 +70,13 @@ impl Queue {
         }
     }
 
-    /// Asks for a slot at an instant, or earlier when it is asked for earlier.
+    /// Adds a slot at the given time, unless it is already scheduled for an earlier one.
     pub fn add_at(&mut self, slot: Slot, instant: Instant) {
         self.delayed.set_earlier(slot, instant);
     }
 
-    /// Asks for a slot after its next wait. `backoff` gives the waits of a slot that has not failed
-    /// before.
+    /// Adds a slot after its next backoff delay. `backoff` is the initial state for a slot that has
+    /// not failed before.
     pub fn add_after_failure(&mut self, slot: Slot, backoff: Backoff, now: Instant) {
         let wait = self
             .backoffs
@@ -86,12 +87,12 @@ impl Queue {
         self.add_at(slot, now + wait);
     }
 
-    /// A slot succeeded: its next failure waits the shortest time again.
+    /// Resets a slot's backoff after a success.
     pub fn forget_failures(&mut self, slot: &Slot) {
         self.backoffs.remove(slot);
     }
 
-    /// Holds a slot back until an instant, even if it is added again.
+    /// Pauses a slot until the given time, even if it is added again.
     pub fn rest(&mut self, slot: Slot, until: Instant) {
         self.resting.set(slot, until);
     }
@@ -109,16 +110,18 @@ impl Queue {
         let slot = self.ready.pop_front()?;
         self.queued.remove(&slot);
         let share = self.shares.entry(slot.0).or_default();
+        // The controller's next slot joins the back of the queue, so controllers take turns.
         match share.backlog.pop_front() {
             Some(next) => self.ready.push_back(next),
             None => share.in_line -= 1,
         }
-        // This reconcile asks for the delayed wake-up again if it still needs it.
+        // The reconcile will request the delayed wake-up again if it still needs it.
         self.delayed.remove(&slot);
         Some(slot)
     }
 
-    /// When [`Self::pop`] has something: at once (the origin), at an instant, or never.
+    /// Returns when [`Self::pop`] will next yield a slot: [`Instant::ZERO`] for immediately, or
+    /// `None` for never.
     pub fn next_wakeup(&self) -> Option<Instant> {
         if !self.ready.is_empty() {
             return Some(Instant::ZERO);
@@ -131,7 +134,7 @@ impl Queue {
         [self.delayed.next(), rested].into_iter().flatten().min()
     }
 
-    /// The figures of the controller with this number.
+    /// Returns the statistics of the controller with this index.
     pub fn statistics(&self, controller: usize) -> QueueStatistics {
         let Some(Share {
             in_line,

@@ -1,8 +1,7 @@
-//! The writes that the API server refused for one key, as the manager remembers them for the
-//! controller.
+//! The writes that the API server rejected for one key, which the manager keeps for the controller.
 //!
-//! A reconcile has room for a limited number of actions. Refused ones go last, so that they never
-//! take all of that room.
+//! A reconcile can take only a limited number of actions. Previously rejected ones come last, so
+//! that they never crowd out the others.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,23 +13,24 @@ use crate::manager::ACTIONS_MAX;
 use crate::object::warning;
 use crate::{Action, Verb};
 
-/// How much of a refusal's message the manager keeps for each object. A webhook chooses that text.
+/// The maximum number of characters of a rejection message kept per object. A webhook may choose
+/// that message.
 const MESSAGE_CHARS_MAX: usize = 512;
 
-/// An action that the API server refused.
+/// An action that the API server rejected.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Failure {
     /// The verb of the failed action.
     pub verb: Verb,
     /// The action's object. Its name is empty if the server was to generate it.
     pub target: ObjectKey,
-    /// The answer.
+    /// The API server's response.
     pub status: Status,
 }
 
 impl Failure {
-    /// Whether the refusal deserves an Event. A conflict, a lost leader and a terminating namespace
-    /// do not.
+    /// Whether the rejection is persistent enough to deserve an Event. A conflict, a lost leader or
+    /// a terminating namespace is not.
     pub fn is_lasting(&self) -> bool {
         let mut causes = self
             .status
@@ -42,8 +42,8 @@ impl Failure {
                 || causes.any(|cause| cause.reason == "NamespaceTerminating"))
     }
 
-    /// `FailedCreate`, `FailedDelete` or `FailedUpdate`, and a message. For pods these are
-    /// Kubernetes' words.
+    /// Returns the reason (`FailedCreate`, `FailedDelete` or `FailedUpdate`) and a message. For
+    /// pods, the wording is Kubernetes'.
     pub(crate) fn describe(&self) -> (&'static str, String) {
         let (reason, doing) = match self.verb {
             Verb::Create => ("FailedCreate", "creating"),
@@ -63,7 +63,8 @@ impl Failure {
         self.target.resource == PODS && matches!(self.verb, Verb::Create | Verb::Delete)
     }
 
-    /// The Warning in the words of [`Self::describe`]. A name that a client took first needs none.
+    /// Returns a Warning Event worded by [`Self::describe`], or `None` if a client merely took the
+    /// name first.
     pub(crate) fn warning(&self, object: &Object) -> Option<Action> {
         let (reason, message) = self.describe();
         (self.status.reason != Some(Reason::AlreadyExists))
@@ -71,12 +72,12 @@ impl Failure {
     }
 }
 
-/// The refusals of one controller's key. A new leader starts without them.
+/// The rejections for one key of a controller. A new leader starts without them.
 #[derive(Debug, Default)]
 pub struct Refusals {
-    /// Those of the previous reconcile.
+    /// The rejections from the previous reconcile.
     last: Vec<Failure>,
-    /// The stored objects whose last write met a lasting refusal.
+    /// The stored objects whose last write was persistently rejected.
     objects: BTreeMap<ObjectKey, Refused>,
     /// How many lists of actions have finished.
     rounds: u64,
@@ -87,31 +88,32 @@ struct Refused {
     /// The round of the last attempt.
     round: u64,
     code: u16,
-    /// The first message with that code. A condition that quoted each new message would wake its
-    /// controller without end.
+    /// The first message with that code. A condition that quoted every new message would trigger
+    /// its controller endlessly.
     message: String,
 }
 
 impl Refusals {
-    /// The refusals of the previous reconcile's writes. Exactly one reconcile gets each of them.
+    /// Returns the rejections of the previous reconcile's writes. Each is passed to exactly one
+    /// reconcile.
     pub fn last(&self) -> &[Failure] {
         &self.last
     }
 
-    /// Whether no stored object has a lasting refusal.
+    /// Whether no stored object has a persistent rejection.
     pub(crate) fn is_empty(&self) -> bool {
         self.objects.is_empty()
     }
 
-    /// Why the API server keeps refusing to change or delete an object.
+    /// Returns the reason why the API server keeps rejecting updates or deletions of an object.
     pub(crate) fn message(&self, object: &ObjectKey) -> Option<&str> {
         self.objects
             .get(object)
             .map(|refused| refused.message.as_str())
     }
 
-    /// At most `most` of these items: first those without a refusal, then those whose refusal is
-    /// the oldest.
+    /// Picks at most `most` items: first those that were not rejected, then those rejected longest
+    /// ago.
     pub(crate) fn pick<T>(
         &self,
         items: impl IntoIterator<Item = T>,
@@ -133,8 +135,8 @@ impl Refusals {
         picked
     }
 
-    /// Cuts a list to [`ACTIONS_MAX`]. The writes to refused objects, and the actions that depend
-    /// on those, are cut first.
+    /// Truncates a list to [`ACTIONS_MAX`]. Writes to rejected objects, and the actions that depend
+    /// on them, are dropped first.
     pub(crate) fn cut(&self, actions: Vec<Action>) -> Vec<Action> {
         let mut deferred = BTreeSet::new();
         let (late, mut first): (Vec<_>, Vec<_>) = actions.into_iter().partition(|action| {
@@ -156,7 +158,7 @@ impl Refusals {
         first
     }
 
-    /// Takes the results of a reconcile's writes. Returns whether one more object is refused.
+    /// Records the results of a reconcile's writes. Returns whether an object was newly rejected.
     pub(crate) fn note(&mut self, written: &[ObjectKey], failures: Vec<Failure>) -> bool {
         for object in written
             .iter()
@@ -166,6 +168,7 @@ impl Refusals {
         }
         let before = self.objects.len();
         self.rounds += 1;
+        // A rejected creation leaves no stored object to track.
         for Failure { target, status, .. } in failures
             .iter()
             .filter(|one| one.verb != Verb::Create && one.is_lasting())
@@ -191,7 +194,7 @@ impl Refusals {
         self.objects.len() > before
     }
 
-    /// Forgets the refusals that a reconcile has seen, and the objects that are gone.
+    /// Forgets the rejections that a reconcile has seen, and the objects that no longer exist.
     pub(crate) fn prune(&mut self, view: &View) {
         self.last.clear();
         self.objects

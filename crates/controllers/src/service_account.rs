@@ -13,15 +13,15 @@ use crate::{Action, Context, Controller, Outcome, Watch};
 
 const DEFAULT: &str = "default";
 const ROOT_CA: &str = "kube-root-ca.crt";
-/// The ConfigMap from which aggregated API servers learn the authorities of their clients.
+/// The ConfigMap that tells aggregated API servers which client CAs to trust.
 const AUTHENTICATION: &str = "extension-apiserver-authentication";
 const SYSTEM: &str = "kube-system";
 const DESCRIPTION: &str = "kubernetes.io/description";
-/// The ConfigMap's description, in Kubernetes' words.
+/// The ConfigMap's description, as in Kubernetes.
 const ABOUT: &str = "Contains a CA bundle that can be used to verify the kube-apiserver when using internal endpoints such as \
     the internal service IP or kubernetes.default.svc. No other usage is guaranteed across distributions of Kubernetes clusters.";
 
-/// Keeps the ServiceAccount `default` in every namespace.
+/// Ensures that every namespace has the `default` ServiceAccount.
 #[derive(Debug, Default)]
 pub(crate) struct ServiceAccountController;
 
@@ -54,7 +54,7 @@ impl Controller for ServiceAccountController {
     }
 }
 
-/// Keeps the ConfigMap `kube-root-ca.crt` in every namespace. After a replacement of the keys it
+/// Maintains the ConfigMap `kube-root-ca.crt` in every namespace. After the keys are replaced, it
 /// also updates [`AUTHENTICATION`].
 #[derive(Debug)]
 pub(crate) struct RootCaPublisher {
@@ -62,7 +62,8 @@ pub(crate) struct RootCaPublisher {
 }
 
 impl RootCaPublisher {
-    /// Publishes this certificate (PEM), until the cluster's record has another.
+    /// Creates a publisher for this PEM certificate. A certificate in the cluster record takes
+    /// precedence.
     pub(crate) fn new(certificate: impl Into<String>) -> Self {
         Self {
             certificate: certificate.into(),
@@ -115,7 +116,8 @@ impl Controller for RootCaPublisher {
     }
 }
 
-/// The write that gives aggregated API servers the authorities of these public keys.
+/// Returns the write that publishes the CA certificates in `keys` to aggregated API servers, if
+/// they differ.
 fn authentication(view: &View, keys: &Value) -> Option<Action> {
     let (object, stored) = read(view, &ObjectKey::new(CONFIG_MAPS, SYSTEM, AUTHENTICATION))?;
     let data = json!({"client-ca-file": keys["authority"], "requestheader-client-ca-file": keys["frontProxyAuthority"]});
@@ -126,7 +128,7 @@ fn authentication(view: &View, keys: &Value) -> Option<Action> {
     differs.then(|| patch(&object, None, json!({"data": data})))
 }
 
-/// The write that gives a namespace this certificate.
+/// Returns the write that publishes this certificate in a namespace, if one is needed.
 fn root_ca(view: &View, key: &ObjectKey, certificate: &str) -> Option<Action> {
     let map = ObjectKey::new(CONFIG_MAPS, &key.name, ROOT_CA);
     let data = json!({"ca.crt": certificate});
@@ -145,7 +147,7 @@ fn root_ca(view: &View, key: &ObjectKey, certificate: &str) -> Option<Action> {
     {
         return None;
     }
-    // The controller removes keys that other writers added.
+    // Remove any keys that other writers added.
     let mut wanted = data;
     for (name, _) in stored
         .data()
@@ -161,7 +163,7 @@ fn root_ca(view: &View, key: &ObjectKey, certificate: &str) -> Option<Action> {
     ))
 }
 
-/// The public keys in the cluster's record; null until their first replacement.
+/// Returns the public keys in the cluster record, which are null until they are first replaced.
 fn public_keys(record: &Object) -> Value {
     record.value(None)["spec"]["publicKeys"].clone()
 }
@@ -179,7 +181,7 @@ fn namespace_of(_: &View, object: &Object, name: &str) -> Vec<ObjectKey> {
     }
 }
 
-/// Whether things may still be created in the namespace.
+/// Whether objects may still be created in the namespace.
 fn is_open(view: &View, namespace: &ObjectKey) -> bool {
     view.object(namespace)
         .is_some_and(|object| !object.is_terminating())

@@ -1,7 +1,7 @@
-//! A store with just enough of an API server in front of it to carry controllers' actions out, and
-//! fixtures as text.
+//! Test support: a store with just enough of an API server to carry out controllers' actions, and
+//! text fixtures.
 //!
-//! A fixture is a line an object: `kind/name` and then `path=value` pairs, where `label`s, owners
+//! A fixture has one line per object: `kind/name` followed by `path=value` pairs. Labels, owners
 //! and readiness have short forms.
 
 use std::collections::BTreeSet;
@@ -22,7 +22,8 @@ use crate::{
     Action, ActionResult, Context, Controller, Execution, Manager, Patch, PodIndex, Refusals, Work,
 };
 
-/// Rounds after which a reconciler that still has actions is not going to end.
+/// The number of rounds after which a reconciler that still returns actions is assumed to be stuck
+/// in a loop.
 const ROUNDS_MAX: usize = 200;
 
 const KINDS: [(&str, GroupResource, Gvk); 30] = [
@@ -87,7 +88,7 @@ const KINDS: [(&str, GroupResource, Gvk); 30] = [
 ];
 
 impl PodIndex {
-    /// The complete index of a view.
+    /// Builds the complete index of a view.
     pub(crate) fn of(view: &View) -> Self {
         let mut index = Self::default();
         index.follow(view);
@@ -101,11 +102,11 @@ pub(crate) struct World {
     pub(crate) store: Store,
     pub(crate) now: Now,
     uids: u64,
-    /// The executed actions, a line each.
+    /// The executed actions, one per line.
     pub(crate) log: String,
     /// The [`summary`] of each action that succeeded.
     pub(crate) done: BTreeSet<String>,
-    /// The actions whose [`summary`] begins with the first text are refused, with the second as the
+    /// Rejects the actions whose [`summary`] starts with the first string, using the second as the
     /// message.
     pub(crate) refuse: Option<(String, &'static str)>,
 }
@@ -140,7 +141,7 @@ impl World {
         self.store.view()
     }
 
-    /// Creates or changes the object of a fixture's line.
+    /// Creates or updates the object described by one line of a fixture.
     #[track_caller]
     pub(crate) fn apply_line(&mut self, line: &str) {
         let mut words = line.split_whitespace();
@@ -225,8 +226,8 @@ impl World {
         }
     }
 
-    /// Writes an object: uid, creation time and generation are kept or made, and one that only
-    /// waited for finalizers goes.
+    /// Writes an object, setting its uid, creation time and generation as needed. A terminating
+    /// object with no finalizers left is deleted.
     fn write(&mut self, key: &ObjectKey, mut value: Value) -> Vec<Change> {
         let before = self.view().revision();
         let old = self.view().object(key).map(|object| object.value(None));
@@ -315,7 +316,7 @@ impl World {
         self.commit(StoreWrite::Delete { key: key_of(key) });
     }
 
-    /// Deletes as the API server does.
+    /// Deletes an object as the API server would, honoring finalizers.
     pub(crate) fn delete(
         &mut self,
         key: &ObjectKey,
@@ -355,7 +356,7 @@ impl World {
         Ok(())
     }
 
-    /// Carries a reconcile's actions out by the leader's rule.
+    /// Executes a reconcile's actions in the same order as the leader would.
     pub(crate) fn execute(&mut self, actions: Vec<Action>) -> Vec<ActionResult> {
         let mut execution = Execution::new(actions);
         while let Some((index, action)) = execution.next_ready() {
@@ -365,7 +366,7 @@ impl World {
         execution.into_results()
     }
 
-    /// Carries one action out.
+    /// Executes one action.
     pub(crate) fn act(&mut self, action: &Action) -> Result<(), Status> {
         writeln!(self.log, "{}", describe(action)).unwrap();
         let summary = summary(action);
@@ -422,7 +423,8 @@ impl World {
                     ));
                 }
                 let patch = match subresource {
-                    // Annotations may be written with the status; a null status would take it away.
+                    // A status patch may also write annotations. A null status is left out, because
+                    // it would remove the status.
                     Some("status") => {
                         let mut kept =
                             json!({"metadata": {"annotations": patch["metadata"]["annotations"]}});
@@ -462,7 +464,7 @@ impl World {
         Ok(())
     }
 
-    /// The value at a path, as text.
+    /// Returns the value at a path, as a string.
     #[track_caller]
     pub(crate) fn field(&self, key: &str, path: &str) -> String {
         let view = self.view();
@@ -476,7 +478,7 @@ impl World {
             .map_or_else(|| value.to_string(), str::to_owned)
     }
 
-    /// `Type=Status Reason` of every condition.
+    /// Returns every condition in the form `Type=Status Reason`.
     #[track_caller]
     pub(crate) fn conditions(&self, key: &str) -> String {
         let view = self.view();
@@ -513,7 +515,7 @@ fn gvk(resource: &GroupResource) -> Gvk {
     r::kind_of(resource).unwrap()
 }
 
-/// `pod/web`, or `pod/ns/web`; without a namespace it is `default`, where the kind has namespaces.
+/// Parses `pod/web` or `pod/ns/web`. For namespaced kinds, the namespace defaults to `default`.
 #[track_caller]
 pub(crate) fn key_of(text: &str) -> ObjectKey {
     let (kind, name) = text.split_once('/').unwrap();
@@ -531,7 +533,7 @@ pub(crate) fn key_of(text: &str) -> ObjectKey {
     ObjectKey::new(resource, namespace, name)
 }
 
-/// An action in one line.
+/// Describes an action in one line.
 pub(crate) fn describe(action: &Action) -> String {
     let target = action.target();
     let kind = r::kind_of(&target.resource)
@@ -583,8 +585,8 @@ pub(crate) fn describe(action: &Action) -> String {
     }
 }
 
-/// The verb and the object of an action, as in `delete Job/a`, or an Event's reason. `*` replaces
-/// the generated end of a name.
+/// Returns an action's verb and object, as in `delete Job/a`, or an Event's reason. The generated
+/// suffix of a name is replaced with `*`.
 pub(crate) fn summary(action: &Action) -> String {
     if let Action::Event(event) = action {
         return format!("event {}", event.reason);
@@ -654,13 +656,13 @@ pub(crate) fn run(controller: &mut dyn Controller, key: &str, world: &mut World)
     panic!("no end in sight:\n{}", world.log);
 }
 
-/// All of some controllers over a world, under virtual time.
+/// Runs a set of controllers against a test world, in virtual time.
 #[derive(Debug)]
 pub(crate) struct Harness {
     pub(crate) world: World,
     pub(crate) manager: Manager,
     seen: Revision,
-    /// How many reconciles with actions there were.
+    /// The number of reconciles that returned actions.
     pub(crate) works: usize,
 }
 
@@ -683,7 +685,7 @@ impl Harness {
         self.world.apply_line(line);
     }
 
-    /// Runs until nothing is due now.
+    /// Runs until nothing is due at the current time.
     #[track_caller]
     pub(crate) fn run_until_idle(&mut self) {
         for _ in 0..20_000 {
@@ -703,7 +705,7 @@ impl Harness {
         panic!("no end in sight:\n{}", self.world.log);
     }
 
-    /// Carries a work out and reports its results. A read finds no metrics.
+    /// Executes a reconcile's actions and reports their results. Reads return no metrics.
     pub(crate) fn execute(&mut self, work: Work) {
         self.works += 1;
         let results = self.world.execute(work.actions);
@@ -719,7 +721,7 @@ impl Harness {
         self.manager.finished(self.world.now, work.id, results);
     }
 
-    /// Lets time pass, stopping at every timer.
+    /// Advances the clock, stopping at every timer.
     #[track_caller]
     pub(crate) fn advance(&mut self, duration: Duration) {
         let end = self.world.now.after(duration);
@@ -761,7 +763,8 @@ impl Harness {
         panic!("the rollout does not end:\n{}", self.world.log);
     }
 
-    /// A word for each object of a resource, sorted and without quotes.
+    /// Formats each object of a resource as one word, and returns the words sorted and without
+    /// quotes.
     pub(crate) fn show(&self, resource: &GroupResource, word: impl Fn(&Value) -> String) -> String {
         let mut words: Vec<String> = self
             .world
@@ -773,7 +776,8 @@ impl Harness {
         words.join(" ").replace('"', "")
     }
 
-    /// The fields of an object's status. Blanks separate the names, and the values.
+    /// Returns fields of an object's status. Both the field names and the returned values are
+    /// separated by spaces.
     #[track_caller]
     pub(crate) fn status(&self, key: &str, fields: &str) -> String {
         fields
@@ -796,7 +800,7 @@ impl Harness {
         self.seen = view.revision();
     }
 
-    /// Makes every pod of a name's beginning ready, as a node would.
+    /// Makes every pod that is not running yet ready, as a node would.
     pub(crate) fn run_pods(&mut self) {
         for name in self.world.names(&r::PODS) {
             if self.world.field(&format!("pod/{name}"), "status.phase") != "Running" {
@@ -807,12 +811,12 @@ impl Harness {
     }
 }
 
-/// The text of a JSON value, empty without one.
+/// Returns a JSON value as a string, or an empty string for other types.
 pub(crate) fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
 
-/// The items of a JSON value, none unless it is a list.
+/// Returns the items of a JSON array, or an empty slice for other types.
 pub(crate) fn list(value: &Value) -> &[Value] {
     value.as_array().map_or(&[], Vec::as_slice)
 }

@@ -1,9 +1,9 @@
-//! The parts that all controllers of pods share: adopting and releasing, creating in slow start,
-//! deleting by rank, revisions.
+//! Logic shared by all controllers of pods: adoption and release, slow-start creation, deletion by
+//! rank, and revisions.
 //!
-//! Batches of new pods double while the API server refuses none, so a template that cannot run
-//! costs one request at a time. The Events of created and deleted pods follow in the next
-//! reconcile, when the result is known.
+//! Batches of new pods double in size as long as the API server rejects none, so an invalid
+//! template costs only one request at a time. The Events for created and deleted pods are emitted
+//! in the next reconcile, when the result is known.
 
 mod history;
 mod hold;
@@ -32,20 +32,21 @@ use crate::pod::PodEntry;
 use crate::pod_index::members;
 use crate::{Action, Context, PodIndex, Refusals, Verb};
 
-/// How many pods are created or deleted at once. With their Events, they fill the actions that the
-/// manager takes of a key.
+/// The maximum number of pods created or deleted at once. Together with their Events, they fill the
+/// manager's limit of actions per key.
 pub(crate) const BATCH_MAX: usize = 50;
-/// The bytes of the pods of one batch, going by the size of their owner. The writes of all other
-/// clients wait behind a batch.
+/// The maximum size of a batch of pods in bytes, estimated from the size of their owner. All other
+/// clients' writes wait behind a batch.
 pub(crate) const BATCH_BYTES_MAX: usize = 1 << 20;
-/// How long a workload rests per pod between two reconciles: it bounds the share of time that a
-/// large one takes.
+/// The minimum pause between two reconciles of a workload, per pod. It limits the share of time
+/// that a large workload takes.
 pub(crate) const REST_PER_POD: Duration = Duration::from_micros(20);
-/// The longest beginning of a pod's name: with five random characters it is still a host name.
+/// The maximum length of a pod name's prefix, so that it is still a valid hostname with five random
+/// characters appended.
 pub(crate) const PREFIX_MAX: usize = 58;
 
-/// The keys of the workloads that a changed pod concerns: its controller, or the candidates to
-/// adopt it.
+/// Returns the workloads affected by a change to a pod: its controller, or the candidates to adopt
+/// it.
 pub(crate) fn owners_of(
     view: &View,
     pod: &Object,
@@ -67,13 +68,15 @@ pub(crate) fn min_ready(set: &Value) -> Duration {
     seconds(Workload(set).spec().min_ready_seconds())
 }
 
-/// A count, or a percentage of `all` that rounds up or down. `None` for an absent value.
+/// Resolves a count, or a percentage of `all` rounded up or down. Returns `None` if the value is
+/// absent.
 pub(crate) fn share(value: &Value, all: i64, rounds_up: bool) -> Option<i64> {
     let Some(text) = value.as_str() else {
         return value.as_i64();
     };
     let percent: i64 = text.trim_end_matches('%').parse().unwrap_or(0);
-    // A count of replicas is an int32, so sums and products of two fit.
+    // Clamp to an int32, like any replica count, so that the sum or product of two results cannot
+    // overflow.
     let hundredths = percent.saturating_mul(all).min(i64::from(i32::MAX) * 100);
     Some((hundredths + if rounds_up { 99 } else { 0 }).div_euclid(100))
 }
@@ -84,18 +87,18 @@ pub(crate) struct Owner<'a> {
     pub(crate) object: &'a Object,
     pub(crate) value: &'a Value,
     pub(crate) gvk: Gvk,
-    /// The finalizer that each of its pods gets.
+    /// The finalizer to add to each of the owner's pods.
     pub(crate) finalizer: Option<&'static str>,
 }
 
 impl Owner<'_> {
-    /// Its pods, ended and terminating ones too. Adopts matching orphans, and releases pods that no
-    /// longer match.
+    /// Returns the owner's pods, including terminated and terminating ones. Adds actions that adopt
+    /// matching orphans and release pods that no longer match.
     pub(crate) fn claim(&self, index: &PodIndex, actions: &mut Vec<Action>) -> Vec<PodEntry> {
         self.claim_where(index, |_| true, PodEntry::is_active, actions)
     }
 
-    /// The actions of [`Self::claim`], without a look at the pods that stay.
+    /// Returns only the actions of [`Self::claim`], without visiting the pods that the owner keeps.
     pub(crate) fn claims(&self, index: &PodIndex) -> Vec<Action> {
         self.transfers(
             index,
@@ -149,14 +152,14 @@ impl Owner<'_> {
             );
         }
         pods.sort_by(|a, b| a.object.key().name.cmp(&b.object.key().name));
-        // One more than the manager takes makes it ask again.
+        // Return one more action than the manager takes, so that it reconciles the key again.
         pods.iter()
             .take(ACTIONS_MAX + 1)
             .map(|entry| self.set_owned(&entry.object, !self.controls(&entry.object)))
             .collect()
     }
 
-    /// Whether it is the pod's controller.
+    /// Whether this owner is the pod's controller.
     pub(crate) fn controls(&self, pod: &Object) -> bool {
         pod.metadata()
             .controller()
@@ -174,7 +177,8 @@ impl Owner<'_> {
         patch(pod, None, json!({"metadata": metadata}))
     }
 
-    /// A pod from the template. The controller draws the name, so that the Event can name the pod.
+    /// Builds a pod from the template. The controller generates the name itself, so that the Event
+    /// can name the pod.
     pub(crate) fn new_pod(&self, generate_name: &str, rng: &mut Rng) -> (ObjectKey, Value) {
         let key = self.draw_key(generate_name, rng);
         let pod = self.pod_of(
@@ -185,8 +189,8 @@ impl Owner<'_> {
         (key, pod)
     }
 
-    /// Pods from the template without end, with free names. A large set draws a taken name often,
-    /// and a refusal restarts its slow start.
+    /// Returns an endless iterator of pods from the template, with unused names. A large set would
+    /// otherwise often pick a taken name, and each rejection restarts its slow start.
     pub(crate) fn new_pods(
         &self,
         view: &View,
@@ -217,7 +221,7 @@ impl Owner<'_> {
         )
     }
 
-    /// The pod of this name from a template.
+    /// Builds a pod with this name from a template.
     pub(crate) fn pod_of(&self, template: &Value, generate_name: &str, name: &str) -> Value {
         let mut pod = from_template(template, &POD, name);
         let metadata = &mut pod["metadata"];
@@ -232,8 +236,8 @@ impl Owner<'_> {
         pod
     }
 
-    /// The new pods up to the first one that the selector excludes by a label of the controller's
-    /// own. Such a pod would be released and replaced without end.
+    /// Passes on new pods until one fails to match the selector, which a label added by the
+    /// controller can cause. Such a pod would be released and replaced endlessly.
     pub(crate) fn selected(
         &self,
         pods: impl Iterator<Item = (ObjectKey, Value)>,
@@ -242,7 +246,7 @@ impl Owner<'_> {
         pods.take_while(move |(_, pod)| selector.matches(&Metadata::of(pod).labels))
     }
 
-    /// The message about a created or deleted pod. `verb` is `Create` or `Delete`.
+    /// Returns the Event message for a created or deleted pod. `verb` is `Create` or `Delete`.
     fn did(&self, verb: &str, pod: &ObjectKey) -> String {
         if self.gvk == STATEFUL_SET {
             return format!(
@@ -259,7 +263,7 @@ impl Owner<'_> {
 /// The pods that a controller creates and deletes for one workload, remembered between reconciles.
 #[derive(Debug, Default)]
 pub(crate) struct Batches {
-    /// How many pods the last batch could create.
+    /// The size limit of the last batch of creations.
     size: usize,
     created: BTreeSet<ObjectKey>,
     deleted: BTreeSet<ObjectKey>,
@@ -294,12 +298,12 @@ impl Batches {
         }
     }
 
-    /// The next batch has one pod.
+    /// Restarts the slow start, so that the next batch has one pod.
     pub(crate) fn start_over(&mut self) {
         self.size = 0;
     }
 
-    /// Records the Events of the last batch's successes. A refused creation restarts the slow
+    /// Emits Events for the successes of the last batch. A rejected creation restarts the slow
     /// start.
     pub(crate) fn report(
         &mut self,

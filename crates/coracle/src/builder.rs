@@ -1,4 +1,4 @@
-//! The options of a cluster. `coracle-member` starts a cluster from them.
+//! The options for a cluster, which `coracle-member` uses to start it.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -21,7 +21,8 @@ mod capacity;
 mod code_cache;
 mod functions;
 
-/// Settings of a cluster. The default is a cluster in memory with one node and no socket.
+/// Configures and starts a [`Cluster`]. By default, the cluster is in memory, has one node and
+/// opens no socket.
 ///
 /// ```
 /// # #[tokio::main]
@@ -34,15 +35,17 @@ mod functions;
 #[derive(Clone, Debug, Default)]
 pub struct ClusterBuilder {
     pub(crate) config: ClusterConfig,
-    /// The manifests of [`Self::crd`], or the reason why one does not serialise.
+    /// The manifests passed to [`Self::crd`], or the reason why one could not be serialized.
     definitions: Vec<Result<String, String>>,
 }
 
 impl ClusterBuilder {
-    /// The number of members in this process: 1, 3, 5 or 7. The cluster works while a majority runs
-    /// ([`Cluster::member`] stops and starts them). Each member has its own log, API server and
-    /// node. In a listening cluster they use consecutive ports. This is for trials and tests: the
-    /// cluster does not survive the loss of the machine.
+    /// Sets the number of members in this process: 1, 3, 5 or 7.
+    ///
+    /// Each member has its own log, API server and node. If the cluster listens, the members use
+    /// consecutive ports. The cluster works as long as a majority is running; use
+    /// [`Cluster::member`] to stop and start members. This is meant for experiments and tests,
+    /// because the cluster does not survive the loss of the machine.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
@@ -58,14 +61,16 @@ impl ClusterBuilder {
         self
     }
 
-    /// Joins the cluster of the member at this address (`HOST:PORT`), with a token from any member.
-    /// The new member needs its own data directory, and an address at which the others reach it
-    /// ([`Self::data_dir`], [`Self::listen`]).
+    /// Joins an existing cluster through the member at `address` (`HOST:PORT`), with a token from
+    /// any member.
     ///
-    /// Requires the feature `daemon`.
+    /// The new member needs its own [data directory](Self::data_dir), and must
+    /// [listen](Self::listen) on an address that the others can reach.
+    ///
+    /// Requires the `daemon` feature.
     ///
     /// If the directory already holds a member, that member restarts and the token may be empty. It
-    /// also looks for the other members at the address, which helps when all of them have moved.
+    /// then also looks for the other members at `address`, which helps when all of them have moved.
     ///
     /// ```
     /// # #[tokio::main]
@@ -84,6 +89,8 @@ impl ClusterBuilder {
     /// ```
     #[must_use]
     pub fn join(mut self, address: impl Into<String>, token: impl Into<String>) -> Self {
+        // Keep the effect of an earlier call to `worker`, so that the order of calls does not
+        // matter.
         let worker = self.config.join.take().is_some_and(|join| join.worker);
         self.config.join = Some(JoinOptions {
             address: address.into(),
@@ -93,8 +100,9 @@ impl ClusterBuilder {
         self
     }
 
-    /// Joins as a worker, which only runs pods. It gets none of the cluster's keys, and only the
-    /// objects that its pods need. It serves no Ingress, and refuses the host's requests.
+    /// Joins as a worker, which only runs pods. A worker gets none of the cluster's keys, and only
+    /// the objects that its pods need. It serves no Ingresses and rejects API requests from the
+    /// host.
     #[must_use]
     pub fn worker(mut self) -> Self {
         let join = self.config.join.get_or_insert_with(|| JoinOptions {
@@ -106,16 +114,17 @@ impl ClusterBuilder {
         self
     }
 
-    /// The name of the member and of its node. The default is the host name, or `coracle` in
-    /// memory. The data directory keeps the name of the first start.
+    /// Sets the name of the member and its node. The default is the host name, or `coracle` for an
+    /// in-memory cluster. A data directory keeps the name from its first start.
     #[must_use]
     pub fn name(mut self, name: impl Into<String>) -> Self {
         self.config.name = Some(name.into());
         self
     }
 
-    /// How long a node may be silent before it counts as lost: 2 seconds to an hour, and 50 seconds
-    /// by default, as in Kubernetes. The setting is persistent and applies to the whole cluster.
+    /// Sets how long a node may be unresponsive before it is considered lost, from 2 seconds to an
+    /// hour. The default is 50 seconds, as in Kubernetes. The setting is persistent and applies to
+    /// the whole cluster.
     #[must_use]
     pub fn node_grace(mut self, grace: Duration) -> Self {
         self.config
@@ -124,9 +133,9 @@ impl ClusterBuilder {
         self
     }
 
-    /// How long pods without their own toleration stay bound to a lost node: up to a day, and 300
-    /// seconds by default, as in Kubernetes. The setting is persistent and applies to new pods in
-    /// the whole cluster.
+    /// Sets how long pods without their own toleration stay bound to a lost node, up to a day. The
+    /// default is 300 seconds, as in Kubernetes. The setting is persistent and applies to new pods
+    /// in the whole cluster.
     #[must_use]
     pub fn pod_toleration(mut self, toleration: Duration) -> Self {
         self.config
@@ -135,9 +144,10 @@ impl ClusterBuilder {
         self
     }
 
-    /// Refuses new `externalIPs` of Services to every user, like Kubernetes' admission plugin
-    /// `DenyServiceExternalIPs`. Otherwise they need the verb `create` on `services/externalips` in
-    /// the whole cluster. The setting is persistent and applies to the whole cluster.
+    /// Rejects new `externalIPs` on Services from all users, like Kubernetes'
+    /// `DenyServiceExternalIPs` admission plugin. Otherwise, setting them requires the `create`
+    /// verb on `services/externalips` at cluster scope. The setting is persistent and applies to
+    /// the whole cluster.
     #[must_use]
     pub fn deny_service_external_ips(mut self, deny: bool) -> Self {
         self.config
@@ -146,9 +156,9 @@ impl ClusterBuilder {
         self
     }
 
-    /// The level of Pod Security in namespaces without the label
-    /// `pod-security.kubernetes.io/enforce`, except `kube-system`. The default is privileged, as in
-    /// Kubernetes. The setting is persistent and applies to new pods in the whole cluster.
+    /// Sets the Pod Security level for namespaces that lack the
+    /// `pod-security.kubernetes.io/enforce` label, except `kube-system`. The default is privileged,
+    /// as in Kubernetes. The setting is persistent and applies to new pods in the whole cluster.
     #[must_use]
     pub fn pod_security(mut self, level: PodSecurityLevel) -> Self {
         self.config
@@ -157,8 +167,8 @@ impl ClusterBuilder {
         self
     }
 
-    /// Uses the timings of a wired network. The leader sends heartbeats every 50 ms, and the
-    /// election timeout is 200 to 350 ms instead of 600 to 1,200 ms. All members should use the
+    /// Uses faster timings that suit a wired network. The leader sends heartbeats every 50 ms, and
+    /// the election timeout is 200 to 350 ms instead of 600 to 1,200 ms. All members should use the
     /// same timings.
     #[must_use]
     pub fn lan(mut self) -> Self {
@@ -166,25 +176,28 @@ impl ClusterBuilder {
         self
     }
 
-    /// How long [`Self::start`] waits before it fails; 30 seconds by default. In a cluster of
-    /// several machines it waits for a majority of the voters.
+    /// Sets how long [`Self::start`] waits before it fails. The default is 30 seconds. In a cluster
+    /// of several machines, this includes waiting for a majority of the voters.
     #[must_use]
     pub fn start_timeout(mut self, timeout: Duration) -> Self {
         self.config.start_timeout = Some(timeout);
         self
     }
 
-    /// The number of real nodes in this process: 1, or 0 for only the control plane and fake nodes.
-    /// The default is 1, and 0 under virtual time without an [image](Self::image) or a function.
-    /// Under virtual time a node has four cores and 8 GiB on any machine, unless
-    /// [`Self::node_capacity`] changes that.
+    /// Sets the number of real nodes in this process: 1, or 0 to run only the control plane and
+    /// fake nodes.
+    ///
+    /// The default is 1. Under virtual time it is 0, unless the builder has an [image](Self::image)
+    /// or a function. A node under virtual time has four cores and 8 GiB on any machine, unless you
+    /// set [`Self::node_capacity`].
     #[must_use]
     pub fn nodes(mut self, nodes: usize) -> Self {
         self.config.nodes = Some(nodes);
         self
     }
 
-    /// The number of additional fake nodes. They stay Ready and only pretend to run their pods.
+    /// Sets the number of additional fake nodes. They stay Ready and only pretend to run their
+    /// pods.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
@@ -201,8 +214,8 @@ impl ClusterBuilder {
         self
     }
 
-    /// Scripts the containers of an image on fake nodes: they may exit, fail to pull, or become
-    /// ready late. Without a script they start at once and run until they are stopped.
+    /// Scripts how an image's containers behave on fake nodes. They can exit, fail to pull, or
+    /// become ready late. Without a script, they start immediately and run until they are stopped.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
@@ -221,9 +234,9 @@ impl ClusterBuilder {
         self
     }
 
-    /// The script answers the calls of the webhook with this name, so that a test needs no server
-    /// and no certificate. A webhook configuration still says which requests it gets. A conversion
-    /// webhook has the name of its CustomResourceDefinition.
+    /// Handles calls to the named webhook with a script, so that a test needs no server or
+    /// certificate. A webhook configuration still selects which requests it receives. A conversion
+    /// webhook is named after its CustomResourceDefinition.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
@@ -244,8 +257,8 @@ impl ClusterBuilder {
         self
     }
 
-    /// Keeps the state in this directory, and creates it if needed. Without a directory the cluster
-    /// is in memory.
+    /// Stores the cluster's state in this directory, which is created if needed. Without a data
+    /// directory, the state is kept in memory.
     ///
     /// ```
     /// # #[tokio::main]
@@ -268,22 +281,23 @@ impl ClusterBuilder {
         self
     }
 
-    /// Keeps the encryption key of a new data directory in this directory instead of beside the
+    /// Stores the encryption key of a new data directory in this directory instead of next to the
     /// data.
     ///
-    /// The key encrypts the log, snapshots, node checkpoints and private keys (AES-256-GCM). A copy
-    /// of the data directory alone is unreadable. Container logs and images are not encrypted.
+    /// The key encrypts the log, snapshots, node checkpoints and private keys with AES-256-GCM, so
+    /// a copy of the data directory alone is unreadable. Container logs and images are not
+    /// encrypted.
     #[must_use]
     pub fn key_dir(mut self, directory: impl Into<PathBuf>) -> Self {
         self.config.key_dir = Some(directory.into());
         self
     }
 
-    /// Hides a file or a folder from every pod's `hostPath` and PersistentVolume, as the data and
-    /// key directories always are.
+    /// Hides a file or directory from every `hostPath` volume and PersistentVolume. The data and
+    /// key directories are always hidden.
     ///
-    /// Name each place where the program keeps the cluster's credentials. The path need not exist
-    /// yet.
+    /// Call this for each path where your application keeps the cluster's credentials. The path
+    /// need not exist yet.
     #[must_use]
     pub fn protect(mut self, path: impl Into<PathBuf>) -> Self {
         self.config.protected_paths.push(path.into());
@@ -293,7 +307,7 @@ impl ClusterBuilder {
     /// Serves the API over HTTPS at this address. Port 0 picks a free port. Without an address the
     /// cluster opens no socket.
     ///
-    /// Requires the feature `daemon`.
+    /// Requires the `daemon` feature.
     ///
     /// ```
     /// # #[tokio::main]
@@ -318,8 +332,9 @@ impl ClusterBuilder {
         self
     }
 
-    /// Seeds the random generator for uids, generated names and timeouts, so that a run under
-    /// virtual time repeats. The default is a random seed. Keys and tokens never come from it.
+    /// Seeds the random number generator for UIDs, generated names and timeouts, so that a run
+    /// under virtual time is reproducible. The default is a random seed. Keys and tokens never
+    /// depend on the seed.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
@@ -341,23 +356,24 @@ impl ClusterBuilder {
         self
     }
 
-    /// How much real time a client may keep the virtual clock from advancing; 20 seconds by
-    /// default.
+    /// Sets how much real time a client may keep the virtual clock from advancing. The default is
+    /// 20 seconds.
     ///
-    /// A client that never waits holds tokio's paused clock, and its test would hang. So after a
-    /// thousand requests at one virtual instant and this time, the cluster stops. Each request and
-    /// the cluster's drop then panic, and name the most frequent requests. Raise the time for a
-    /// test that really sends that much without a pause.
+    /// A client that never waits keeps tokio's paused clock from advancing, which would hang the
+    /// test. The cluster therefore stops once it has seen 1,000 requests at one virtual instant and
+    /// this timeout has passed. Further requests, and dropping the cluster, then panic with a list
+    /// of the most frequent requests. Raise the timeout if a test really does send that many
+    /// requests without a pause.
     #[must_use]
     pub fn spin_timeout(mut self, timeout: Duration) -> Self {
         self.config.spin_timeout = Some(timeout);
         self
     }
 
-    /// Installs a CustomResourceDefinition, which is established when [`Self::start`] returns.
+    /// Installs a CustomResourceDefinition. It is established by the time [`Self::start`] returns.
     ///
-    /// Takes a typed definition such as kube's `Widget::crd()`, a JSON value, or a string of YAML
-    /// with one or more definitions.
+    /// Takes a typed CRD such as kube's `Widget::crd()`, a JSON value, or a YAML string with one or
+    /// more CRDs.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
@@ -385,8 +401,8 @@ impl ClusterBuilder {
 
     /// Adds a built-in WebAssembly image. Every node has it from the start, without an import.
     ///
-    /// The bytes are a module or a component, binary or text. [`Self::start`] refuses other bytes,
-    /// and an invalid name.
+    /// The bytes are a module or a component, in binary or text format. [`Self::start`] fails if
+    /// they are anything else, or if the name is invalid.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
@@ -409,21 +425,21 @@ impl ClusterBuilder {
         self
     }
 
-    /// Opens the node ports of Services on this address. The default is the address of
-    /// [`Self::listen`]; without either they stay closed.
+    /// Opens the node ports of Services on this address. The default is the address given to
+    /// [`Self::listen`]. If neither is set, node ports stay closed.
     ///
-    /// Requires the feature `daemon`.
+    /// Requires the `daemon` feature.
     #[must_use]
     pub fn node_port_address(mut self, address: IpAddr) -> Self {
         self.config.node_port_address = Some(address);
         self
     }
 
-    /// Serves the cluster's DNS at this address, over UDP and TCP; port 0 picks a free port
-    /// ([`Cluster::dns_address`]). Pods do not need this option: WebAssembly pods resolve names in
-    /// the process, and containers ask the Service `kube-dns`.
+    /// Serves the cluster's DNS at this address, over UDP and TCP. Port 0 picks a free port, which
+    /// [`Cluster::dns_address`] returns. Pods do not need this option: WebAssembly pods resolve
+    /// names in-process, and containers use the `kube-dns` Service.
     ///
-    /// Requires the feature `daemon`.
+    /// Requires the `daemon` feature.
     #[must_use]
     pub fn dns_address(mut self, address: SocketAddr) -> Self {
         self.config.dns_address = Some(address);
@@ -433,88 +449,92 @@ impl ClusterBuilder {
     /// Adds a DNS name, `*.DOMAIN` or an IP address to the API server's certificate, such as that
     /// of a router or a load balancer.
     ///
-    /// The certificate always has the member's name, the host name and the machine's addresses.
-    /// Each start makes a new one, so give the names at each start. The start fails if a name is
-    /// malformed.
+    /// The certificate always includes the member's name, the host name and the machine's
+    /// addresses. It is regenerated on every start, so pass the names every time. [`Self::start`]
+    /// fails if a name is malformed.
     #[must_use]
     pub fn tls_san(mut self, name: impl Into<String>) -> Self {
         self.config.tls_sans.push(name.into());
         self
     }
 
-    /// Adds a resolver for names outside the cluster. Such resolvers replace the machine's own.
+    /// Adds a resolver for names outside the cluster. If any are added, the machine's own resolvers
+    /// are not used.
     ///
-    /// Requires the feature `daemon`.
+    /// Requires the `daemon` feature.
     #[must_use]
     pub fn dns_upstream(mut self, resolver: SocketAddr) -> Self {
         self.config.dns_upstreams.push(resolver);
         self
     }
 
-    /// Routes this machine and its containers to the addresses of Services and pods. That needs
-    /// Linux and root. The cluster installs one nftables table, two iptables rules and two routes,
-    /// and removes them when it stops. Only one process of a machine can do so. The node condition
-    /// `coracle.dev/HostNetwork` shows the state.
+    /// Makes Service and pod addresses reachable from this machine and its containers.
     ///
-    /// Requires the feature `daemon`.
+    /// This needs Linux and root. The cluster installs one nftables table, two iptables rules and
+    /// two routes, and removes them when it stops. Only one process per machine can do this. The
+    /// `coracle.dev/HostNetwork` node condition shows the current state.
+    ///
+    /// Requires the `daemon` feature.
     #[must_use]
     pub fn host_network(mut self) -> Self {
         self.config.host_network = true;
         self
     }
 
-    /// Serves Ingresses over HTTP at this address, on every node. The socket opens with the first
-    /// Ingress.
+    /// Serves Ingresses over HTTP at this address, on every node. The socket is opened once the
+    /// first Ingress exists.
     ///
-    /// Requires the feature `daemon`.
+    /// Requires the `daemon` feature.
     #[must_use]
     pub fn ingress_http(mut self, address: SocketAddr) -> Self {
         self.config.ingress_http = Some(address);
         self
     }
 
-    /// Serves Ingresses over HTTPS at this address, on every node. The socket opens with the first
-    /// Ingress.
+    /// Serves Ingresses over HTTPS at this address, on every node. The socket is opened once the
+    /// first Ingress exists.
     ///
-    /// Requires the feature `daemon`.
+    /// Requires the `daemon` feature.
     #[must_use]
     pub fn ingress_https(mut self, address: SocketAddr) -> Self {
         self.config.ingress_https = Some(address);
         self
     }
 
-    /// Bounds the clients of each member, so that no client starves the others.
+    /// Sets the limits on each member's clients, which keep one client from starving the others.
     #[must_use]
     pub fn limits(mut self, limits: Limits) -> Self {
         self.config.limits = limits;
         self
     }
 
-    /// Records HTTP requests in an audit log. The log omits the controllers, the scheduler and the
-    /// nodes of this process.
+    /// Records HTTP requests in an audit log. Requests from this process's controllers, scheduler
+    /// and nodes are not logged.
     #[must_use]
     pub fn audit(mut self, options: AuditOptions) -> Self {
         self.config.audit = Some(options);
         self
     }
 
-    /// Lets users of the group `system:masters` inject [faults](crate::Fault) into any client's
-    /// requests to this process, at `/coracle/v1/faults`. This is for tests. The clients of
-    /// `Cluster::test_client` do not need it.
+    /// Lets users in the `system:masters` group inject [faults](crate::Fault) into any client's
+    /// requests to this process, through `/coracle/v1/faults`. This is meant for tests. Clients
+    /// from `Cluster::test_client` do not need it.
     #[must_use]
     pub fn allow_faults(mut self) -> Self {
         self.config.allows_faults = true;
         self
     }
 
-    /// Runs containers beside WebAssembly, on the Docker Engine that listens at this socket
-    /// (usually `/var/run/docker.sock`). The Engine may start later: the node keeps trying, and
-    /// reports the problem in a condition. The node removes its containers when the cluster stops.
-    /// They survive a kill of the process, and the next start adopts them.
+    /// Runs containers alongside WebAssembly, using the Docker Engine at this socket (usually
+    /// `/var/run/docker.sock`).
     ///
-    /// A pod is a container when its RuntimeClass says so (handlers `docker` and `runc`), or when
-    /// its first image is not WebAssembly. The node checks its own store first, then Docker's, and
-    /// then the registry. This is for Linux, as root.
+    /// The Engine may start later: the node keeps retrying and reports the problem in a condition.
+    /// The node removes its containers when the cluster stops. If the process is killed, they keep
+    /// running and the next start adopts them.
+    ///
+    /// A pod runs on Docker if its RuntimeClass has the handler `docker` or `runc`, or if its first
+    /// image is not WebAssembly. The node looks for an image in its own store first, then in
+    /// Docker's, and then in the registry. This needs Linux and root.
     #[cfg(feature = "docker")]
     #[must_use]
     pub fn docker(mut self, socket: impl Into<PathBuf>) -> Self {
@@ -522,11 +542,11 @@ impl ClusterBuilder {
         self
     }
 
-    /// Configures how nodes reach registries: mirrors, plain HTTP and certificate authorities. By
-    /// default nodes use HTTPS, and HTTP for a registry on this machine. Under virtual time nodes
-    /// contact no registry.
+    /// Configures how nodes reach registries, including mirrors, plain HTTP and CAs. By default,
+    /// nodes use HTTPS, or HTTP for a registry on this machine. Under virtual time, nodes never
+    /// contact a registry.
     ///
-    /// Requires the feature `registry`.
+    /// Requires the `registry` feature.
     #[cfg(feature = "wasm")]
     #[must_use]
     pub fn registries(mut self, registries: crate::Registries) -> Self {
@@ -534,12 +554,12 @@ impl ClusterBuilder {
         self
     }
 
-    /// Offers interfaces of this program to the components on this process's nodes.
-    /// [`coracle_node_driver::component`] has an example.
+    /// Provides a host interface that components on this process's nodes can import. See
+    /// [`coracle_node_driver::component`] for an example.
     ///
-    /// The nodes publish them as labels. A pod may import one only if its ServiceAccount has the
-    /// verb `use` on it: `{apiGroups: [coracle.dev], resources: [interfaces], verbs: [use],
-    /// resourceNames: ["acme:shop/stock"]}`.
+    /// The nodes publish their interfaces as labels. A pod may only import one if its
+    /// ServiceAccount has the `use` verb on it: `{apiGroups: [coracle.dev], resources:
+    /// [interfaces], verbs: [use], resourceNames: ["acme:shop/stock"]}`.
     #[cfg(feature = "wasm")]
     #[must_use]
     pub fn interface(mut self, interface: coracle_runtime_wasm::Interface) -> Self {
@@ -547,11 +567,11 @@ impl ClusterBuilder {
         self
     }
 
-    /// Lets this process's nodes run images with several components in this format, such as that of
-    /// the crate `coracle-spin`.
+    /// Lets this process's nodes run multi-component images in the given format, such as the one
+    /// from the `coracle-spin` crate.
     ///
-    /// The nodes also take the pods of RuntimeClasses with the format's handler. Every member of a
-    /// cluster needs the same formats.
+    /// The nodes also accept pods whose RuntimeClass has the format's handler. All members of a
+    /// cluster need the same formats.
     #[cfg(feature = "wasm")]
     #[must_use]
     pub fn application_format(
@@ -562,8 +582,8 @@ impl ClusterBuilder {
         self
     }
 
-    /// Lets every pod import every interface of [`Self::interface`] without a grant, for a host
-    /// that trusts all its pods.
+    /// Lets every pod import every interface added with [`Self::interface`], without an RBAC grant.
+    /// Use this only if the host trusts all of its pods.
     #[cfg(feature = "wasm")]
     #[must_use]
     pub fn unrestricted_interfaces(mut self) -> Self {
@@ -571,7 +591,7 @@ impl ClusterBuilder {
         self
     }
 
-    /// Starts the cluster, and returns when the API server answers.
+    /// Starts the cluster and waits until the API server responds.
     ///
     /// ```
     /// # #[tokio::main]
@@ -585,15 +605,17 @@ impl ClusterBuilder {
     ///
     /// # Errors
     ///
-    /// When the address is taken, the directory is unusable or in use, its data is damaged or too
-    /// new, or the runtime fails to start. Also when an [image](Self::image) is no WebAssembly, or
-    /// the API server refuses a definition of [`Self::crd`].
+    /// Fails if the address is taken, the data directory is unusable or in use, its data is corrupt
+    /// or too new, or the runtime cannot start. Also fails if an [image](Self::image) is not
+    /// WebAssembly, or the API server rejects a CRD passed to [`Self::crd`].
     pub async fn start(mut self) -> Result<Cluster, Error> {
         let manifests: Result<Vec<String>, String> = self.definitions.drain(..).collect();
         let manifests = manifests.map_err(|why| Error::new(crate::ErrorKind::Invalid, why))?;
         let cluster = Cluster::new(Arc::new(start::start(self.config).await?));
         for manifest in manifests {
             if let Err(error) = cluster.apply(&manifest).await {
+                // Dropping the cluster would not wait for it to stop, and the caller may retry
+                // right away.
                 cluster.shutdown().await;
                 return Err(error);
             }

@@ -1,4 +1,4 @@
-//! A running cluster, as an embedding program sees it.
+//! The embedding program's handle to a running cluster.
 
 #[cfg(feature = "client")]
 mod client;
@@ -22,11 +22,13 @@ use coracle_server::http::HttpServer;
 
 use crate::{ClusterBuilder, ClusterResult, Error, ErrorKind};
 
-/// How long a transfer of the lead may take.
+/// How long a leadership transfer may take.
 const LEAD_WAIT: Duration = Duration::from_secs(10);
 
-/// A running cluster. Dropping it stops it without waiting; [`Self::shutdown`] waits until
-/// everything is written.
+/// A running cluster.
+///
+/// Dropping it stops the cluster without waiting. Use [`Self::shutdown`] to wait until everything
+/// is written.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
@@ -39,7 +41,7 @@ const LEAD_WAIT: Duration = Duration::from_secs(10);
 /// # Ok(()) }
 /// ```
 pub struct Cluster {
-    /// Only a search shares it, with the `Cluster` that it lends to each step.
+    /// Shared only during a fault search, with the `Cluster` that the search lends to each step.
     pub(crate) members: Arc<MemberSet>,
 }
 
@@ -52,7 +54,7 @@ impl std::fmt::Debug for Cluster {
 }
 
 impl Cluster {
-    /// A builder with the default options: in memory, one node, no socket.
+    /// Returns a builder with the default options: in memory, with one node and no socket.
     pub fn builder() -> ClusterBuilder {
         ClusterBuilder::default()
     }
@@ -65,23 +67,23 @@ impl Cluster {
         self.members.server()
     }
 
-    /// Whether the cluster has removed this process's member.
+    /// Returns whether this process's member has been removed from the cluster.
     pub fn was_removed(&self) -> bool {
         self.members.was_removed()
     }
 
-    /// Whether other machines can join: the cluster keeps its state, listens, and has one member in
-    /// this process.
+    /// Returns whether other machines can join. That requires a data directory, a listener, and a
+    /// single member in this process.
     pub(crate) fn can_grow(&self) -> bool {
         self.members.process.peers.network().is_some()
     }
 
-    /// The ids of this process's members, including stopped ones.
+    /// Returns the IDs of this process's members, including stopped ones.
     pub fn members(&self) -> Vec<u64> {
         self.members.process.members().map(|id| id.0).collect()
     }
 
-    /// One member of the cluster, by its id; 1 is the first.
+    /// Returns a handle to the member with this ID. IDs start at 1.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
@@ -95,7 +97,7 @@ impl Cluster {
     ///
     /// # Panics
     ///
-    /// When there is no such member.
+    /// Panics if this process has no such member.
     #[track_caller]
     pub fn member(&self, id: u64) -> ClusterMember<'_> {
         let id = MemberId(id);
@@ -107,7 +109,7 @@ impl Cluster {
         ClusterMember { cluster: self, id }
     }
 
-    /// The leader, as far as the running members know.
+    /// Returns the leader's ID, as far as the running members know.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
@@ -122,18 +124,19 @@ impl Cluster {
         self.members.leader()
     }
 
-    /// The API server's HTTPS address; `None` without [`ClusterBuilder::listen`].
+    /// Returns the API server's HTTPS address, or `None` without [`ClusterBuilder::listen`].
     pub fn address(&self) -> Option<SocketAddr> {
         self.members.address()
     }
 
-    /// The address of the cluster's DNS server; `None` without [`ClusterBuilder::dns_address`].
+    /// Returns the address of the cluster's DNS server, or `None` without
+    /// [`ClusterBuilder::dns_address`].
     pub fn dns_address(&self) -> Option<SocketAddr> {
         self.members.dns_address()
     }
 
-    /// Why this process cannot route the host's network ([`ClusterBuilder::host_network`]); `None`
-    /// if nothing prevents it.
+    /// Returns the reason why this process cannot set up [`ClusterBuilder::host_network`], or
+    /// `None` if it can.
     pub fn host_network_missing(&self) -> Option<String> {
         #[cfg(all(feature = "daemon", target_os = "linux"))]
         return self.members.process.privileged.missing();
@@ -145,13 +148,13 @@ impl Cluster {
         );
     }
 
-    /// This process's bearer token of the user `admin`. Every member accepts it, until
-    /// `coracle keys replace` or this member's removal.
+    /// Returns this process's bearer token for the user `admin`. Every member accepts it until
+    /// `coracle keys replace` runs or this member is removed.
     pub fn token(&self) -> String {
         self.members.process.keyring.identity().token.clone()
     }
 
-    /// The certificate of the cluster's authority, PEM. `coracle keys replace` changes it.
+    /// Returns the cluster's CA certificate in PEM format. `coracle keys replace` changes it.
     pub fn ca_certificate(&self) -> String {
         self.members
             .process
@@ -162,8 +165,8 @@ impl Cluster {
             .clone()
     }
 
-    /// The cluster's wall time, which the timestamps of objects use. Under
-    /// [`crate::ClusterClock::Virtual`] it differs from the machine's.
+    /// Returns the cluster's wall-clock time, which object timestamps use. Under
+    /// [`crate::ClusterClock::Virtual`], it differs from the machine's.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
@@ -186,8 +189,8 @@ impl Cluster {
         SystemTime::UNIX_EPOCH + since
     }
 
-    /// Makes a request as the user `admin` and waits for its whole answer. Watches and logs are
-    /// streams, so they need a client instead.
+    /// Sends a request as the user `admin` and waits for the complete response. For streams such as
+    /// watches and logs, use a client instead.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
@@ -204,7 +207,8 @@ impl Cluster {
         self.members.request(request).await
     }
 
-    /// Gives the cluster's nodes an image: a WebAssembly module or component, binary or text.
+    /// Imports an image into the cluster's nodes. The bytes are a WebAssembly module or component,
+    /// in binary or text format.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
@@ -221,7 +225,7 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// When the bytes are not WebAssembly, the name is invalid, or the cluster has no node that
+    /// Fails if the bytes are not WebAssembly, the name is invalid, or the cluster has no node that
     /// runs WebAssembly.
     pub fn add_image(&self, name: &str, bytes: &[u8]) -> ClusterResult<()> {
         self.members
@@ -233,16 +237,16 @@ impl Cluster {
         Ok(())
     }
 
-    /// A client for the functions that the components of `target` export.
-    /// [`coracle_node_driver::component`] has an example.
+    /// Returns a client for the functions exported by the components of `target`. See
+    /// [`coracle_node_driver::component`] for an example.
     ///
-    /// Name the target as `service/pricing`, or with a namespace as `shop/service/pricing`. It is a
-    /// Service, Pod, Deployment, StatefulSet, DaemonSet or ReplicaSet, and need not exist yet. Only
-    /// a call through a Service counts for scale to zero.
+    /// Write the target as `service/pricing`, or with a namespace as `shop/service/pricing`. It can
+    /// be a Service, Pod, Deployment, StatefulSet, DaemonSet or ReplicaSet, and need not exist yet.
+    /// Only calls through a Service count as activity for scale to zero.
     ///
     /// # Errors
     ///
-    /// When `target` has another form or kind.
+    /// Fails if `target` is malformed or names another kind.
     #[cfg(feature = "wasm")]
     pub fn component(
         &self,
@@ -255,8 +259,8 @@ impl Cluster {
         client.map_err(|why| Error::new(ErrorKind::Invalid, why))
     }
 
-    /// Makes a token with which one other program may join within `ttl` ([`ClusterBuilder::join`]).
-    /// That program gets the cluster's keys.
+    /// Creates a single-use token for [`ClusterBuilder::join`] that expires after `ttl`. The member
+    /// that joins with it receives the cluster's keys.
     ///
     /// ```
     /// # #[tokio::main]
@@ -273,17 +277,18 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// When the cluster is in memory, does not listen, or has several members in this process. Also
-    /// for a `ttl` below a second.
+    /// Fails if the cluster is in memory, does not listen, or has several members in this process,
+    /// or if `ttl` is less than a second.
     pub async fn join_token(&self, ttl: Duration) -> ClusterResult<String> {
         self.invite(ttl, false).await
     }
 
-    /// The same for a machine that may only join as a [worker](ClusterBuilder::worker).
+    /// Like [`Self::join_token`], but the machine may only join as a
+    /// [worker](ClusterBuilder::worker).
     ///
     /// # Errors
     ///
-    /// As [`Self::join_token`].
+    /// Fails in the same cases as [`Self::join_token`].
     pub async fn worker_token(&self, ttl: Duration) -> ClusterResult<String> {
         self.invite(ttl, true).await
     }
@@ -298,12 +303,15 @@ impl Cluster {
         Ok(self.server().join_token(None, &request).await?.token)
     }
 
-    /// Saves every acknowledged write into a new file that only this user may read.
-    /// [`crate::restore_backup`] restores it on any machine. The file holds the cluster's keys. The
-    /// passphrase encrypts it, or else the data directory's key.
+    /// Saves a backup with every acknowledged write to a new file that only the current user can
+    /// read.
     ///
-    /// The file also gets the imported images and the files of local volumes.
-    /// [`crate::inspect_backup`] lists the missing ones.
+    /// [`crate::restore_backup`] can restore it on any machine. The file contains the cluster's
+    /// keys. It is encrypted with the passphrase if one is given, and with the data directory's key
+    /// otherwise.
+    ///
+    /// The backup also contains imported images and the files of local volumes.
+    /// [`crate::inspect_backup`] lists any that are missing.
     ///
     /// ```
     /// # #[tokio::main]
@@ -324,8 +332,8 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// When the file exists or cannot be written, an in-memory cluster gets no passphrase, or the
-    /// cluster has no leader.
+    /// Fails if the file exists or cannot be written, if the cluster is in memory and no passphrase
+    /// is given, or if the cluster has no leader.
     pub async fn save_backup(&self, file: &Path, passphrase: Option<&str>) -> ClusterResult<()> {
         let mut pieces = self
             .server()
@@ -334,6 +342,7 @@ impl Cluster {
             .map_err(|status| Error::api(&status))?;
         let path = file.to_owned();
         let handle = tokio::runtime::Handle::current();
+        // The writer blocks, so it runs on a blocking thread and pulls from the async stream there.
         let pieces =
             std::iter::from_fn(move || handle.block_on(futures_util::StreamExt::next(&mut pieces)));
         let written =
@@ -345,9 +354,9 @@ impl Cluster {
         written.map_err(Error::from)
     }
 
-    /// The members as this process sees them. The call sends nothing.
+    /// Returns the health of the members as this process sees it, without contacting them.
     ///
-    /// A follower keeps no connection to a worker, and counts it as present.
+    /// A follower has no connection to workers, so it reports them as present.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
@@ -361,8 +370,8 @@ impl Cluster {
         self.server().member_health()
     }
 
-    /// Why a member of this process failed, if one did: a disk error or unreadable data. That
-    /// member has stopped, and a one-member cluster with it.
+    /// Returns the reason why a member of this process failed, such as a disk error or unreadable
+    /// data. A failed member has stopped, and so has the cluster if that was its only member.
     pub fn failure(&self) -> Option<&str> {
         self.members.failure()
     }
@@ -386,8 +395,8 @@ impl Cluster {
         self.members.process.shutdown.cancelled().await;
     }
 
-    /// Stops and starts members when clients ask (`coracle members stop`), and never returns. The
-    /// cluster refuses such requests unless a task runs this function.
+    /// Stops and starts members at the request of clients (`coracle members stop`). Never returns.
+    /// The cluster rejects such requests unless a task is running this function.
     pub(crate) async fn take_orders(&self) {
         let mut orders = self.members.process.orders.1.lock().await;
         while let Some(order) = orders.recv().await {
@@ -404,11 +413,11 @@ impl Cluster {
         }
     }
 
-    /// Stops the nodes and the API server and waits until everything is written. With a data
-    /// directory, the next start has the whole state.
+    /// Stops the nodes and the API server, and waits until everything is written. With a data
+    /// directory, the next start resumes from the complete state.
     ///
-    /// A node removes its containers first. After 75 seconds the shutdown logs a warning and
-    /// continues.
+    /// A node removes its containers first. If that takes more than 75 seconds, the shutdown logs a
+    /// warning and continues.
     ///
     /// ```
     /// # #[tokio::main]
@@ -451,7 +460,7 @@ pub struct MemberStatus {
     pub applied: u64,
 }
 
-/// One member of a cluster.
+/// A handle to one member of a cluster, returned by [`Cluster::member`].
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
@@ -483,23 +492,23 @@ impl ClusterMember<'_> {
         self.cluster.members.server_of(self.id)
     }
 
-    /// Whether the member is running.
+    /// Returns whether the member is running.
     pub fn is_running(&self) -> bool {
         self.server().is_ok()
     }
 
-    /// Whether the member is the leader.
+    /// Returns whether the member is the leader.
     pub fn is_leader(&self) -> bool {
         self.server()
             .is_ok_and(|server| *server.replica.leads.borrow())
     }
 
-    /// The member's HTTPS address; `None` if the cluster does not listen.
+    /// Returns the member's HTTPS address, or `None` if the cluster does not listen.
     pub fn address(&self) -> Option<SocketAddr> {
         self.cluster.members.address_of(self.id)
     }
 
-    /// Makes a request to this member as the user `admin` and waits for its whole answer.
+    /// Sends a request to this member as the user `admin` and waits for the complete response.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
@@ -515,16 +524,16 @@ impl ClusterMember<'_> {
     ///
     /// # Errors
     ///
-    /// When the member is not running.
+    /// Fails if the member is not running.
     pub async fn request(&self, request: Request) -> ClusterResult<Response> {
         self.cluster.members.request_at(self.id, request).await
     }
 
-    /// The member's Raft status.
+    /// Returns the member's Raft status.
     ///
     /// # Errors
     ///
-    /// When the member is not running.
+    /// Fails if the member is not running.
     pub async fn status(&self) -> ClusterResult<MemberStatus> {
         let stopped = || {
             Error::new(
@@ -541,7 +550,7 @@ impl ClusterMember<'_> {
         })
     }
 
-    /// Transfers the leadership to this member, and waits until it leads.
+    /// Transfers leadership to this member and waits until it is the leader.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
@@ -555,14 +564,14 @@ impl ClusterMember<'_> {
     ///
     /// # Errors
     ///
-    /// When the member is not running, or is not the leader after ten seconds. It may lag too far,
-    /// or have no vote.
+    /// Fails if the member is not running, or is not the leader after ten seconds. That can happen
+    /// if it lags too far behind or is not a voter.
     pub async fn lead(&self) -> ClusterResult<()> {
         let server = self.server()?;
         let mut leads = server.replica.leads.clone();
         let led = tokio::time::timeout(LEAD_WAIT, async {
-            // The request is lost while the cluster has no leader, or when its leader has just
-            // died.
+            // Retry, because the request is lost if the cluster has no leader or its leader has
+            // just died.
             loop {
                 server
                     .replica
@@ -586,9 +595,9 @@ impl ClusterMember<'_> {
         }
     }
 
-    /// Kills the member. It falls silent, leaves open requests unanswered, and loses its node's
-    /// pods. It keeps its durable state, also in an in-memory cluster. Does nothing to a stopped
-    /// member.
+    /// Kills the member, as in a crash. It stops responding, abandons requests in flight, and loses
+    /// its node's pods. It keeps its durable state, even in an in-memory cluster. Does nothing if
+    /// the member is already stopped.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
@@ -605,14 +614,14 @@ impl ClusterMember<'_> {
         self.cluster.members.kill(self.id);
     }
 
-    /// Stops the member and waits until everything is written. A leader first transfers its
-    /// leadership if it can. Does nothing to a stopped member.
+    /// Stops the member and waits until everything is written. A leader first tries to transfer its
+    /// leadership. Does nothing if the member is already stopped.
     pub async fn stop(&self) {
         self.cluster.members.stop(self.id).await;
     }
 
-    /// Restarts the member from its durable state, and returns when it has caught up and has its
-    /// node. In an in-memory cluster, import its images again.
+    /// Restarts the member from its durable state, and waits until it has caught up and its node is
+    /// back. In an in-memory cluster, you need to import its images again.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
@@ -628,8 +637,8 @@ impl ClusterMember<'_> {
     ///
     /// # Errors
     ///
-    /// When the member is already running, its address is in use, its data is unusable, or it finds
-    /// no leader in time.
+    /// Fails if the member is already running, its address is in use, its data is unusable, or it
+    /// finds no leader in time.
     pub async fn start(&self) -> ClusterResult<()> {
         self.cluster.members.restart(self.id).await
     }

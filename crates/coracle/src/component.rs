@@ -1,8 +1,8 @@
-//! WebAssembly components and their host: the interfaces that the host offers to them, and calls of
-//! the functions that they export.
+//! Calls between WebAssembly components and their host: providing interfaces to components, and
+//! calling the functions that they export.
 //!
-//! `docs/guides/embedding.md` is the guide. This host offers a function, runs a component that
-//! imports it, and calls that component:
+//! See `docs/guides/embedding.md` for a guide. In this example, the host provides a function, runs
+//! a component that imports it, and then calls that component:
 //!
 //! ```
 //! use std::time::Duration;

@@ -1,8 +1,8 @@
-//! Containers that are async functions of the host: see
+//! Containers implemented as async functions in the host. See
 //! [`ClusterBuilder::function`](crate::ClusterBuilder::function).
 //!
-//! A function gets a [`Context`], and its result is the exit code ([`IntoExitCode`]). This one
-//! echoes lines until its pod is deleted:
+//! A function receives a [`Context`], and its return value becomes the exit code (see
+//! [`IntoExitCode`]). This one echoes its input until its pod is deleted:
 //!
 //! ```
 //! use std::time::Duration;

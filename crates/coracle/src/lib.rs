@@ -16,8 +16,8 @@
 //! # }
 //! ```
 //!
-//! Under virtual time the same cluster, with its WebAssembly pods, runs on a test's own runtime.
-//! Time advances as soon as every task waits:
+//! With virtual time, the same cluster and its WebAssembly pods run on a test's own tokio runtime.
+//! The clock advances as soon as every task is waiting:
 //!
 //! ```
 //! # #[cfg(feature = "wasm")]
@@ -38,8 +38,8 @@
 //! # fn main() {}
 //! ```
 //!
-//! This crate is the embedding API. The `coracle-*` crates below it implement the cluster, and have
-//! no stable API of their own.
+//! This crate is the embedding API. The `coracle-*` crates that it depends on implement the
+//! cluster, and have no stable API of their own.
 //!
 //! # Features
 //!
@@ -103,12 +103,12 @@ pub use search::SearchFailure;
 #[cfg(feature = "client")]
 pub use search::SearchSummary;
 
-/// The connections and the HTTP client of the host and of its functions.
+/// A connection between the host or one of its functions and a Service or pod.
 pub use coracle_runtime_function::Connection;
-/// The connections and the HTTP client of the host and of its functions.
+/// An HTTP client for the host and its functions.
 pub use coracle_runtime_function::HttpClient;
 
-/// The key or passphrase that opens a backup.
+/// The key or passphrase that decrypts a backup.
 ///
 /// ```
 /// # #[tokio::main]
@@ -125,7 +125,7 @@ pub use coracle_runtime_function::HttpClient;
 /// ```
 pub use coracle_disk::BackupKey;
 
-/// A level of Pod Security, for [`ClusterBuilder::pod_security`].
+/// A Pod Security level, for [`ClusterBuilder::pod_security`].
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
@@ -138,7 +138,7 @@ pub use coracle_disk::BackupKey;
 /// ```
 pub use coracle_api::cluster::settings::PodSecurityLevel;
 
-/// The scripted behaviour of containers on fake nodes.
+/// The scripted behavior of containers on fake nodes.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
@@ -162,7 +162,7 @@ pub use coracle_node::fake::Script;
 /// ```
 pub use coracle_node::EvictionThresholds;
 
-/// The scripted answers of a webhook in a test.
+/// The scripted responses of a webhook in a test.
 ///
 /// ```
 /// use serde_json::json;
@@ -172,14 +172,13 @@ pub use coracle_node::EvictionThresholds;
 /// ```
 pub use coracle_apiserver::WebhookScript;
 
-/// The types of requests and objects, for programs that talk to the cluster without a client
-/// library.
+/// Request and object types, for programs that talk to the cluster without a client library.
 pub use coracle_api as api;
 
-/// The version of wasmtime that runs the pods. Give `wasmtime_crate: coracle::wasmtime` to
+/// The version of wasmtime that runs the pods. Pass `wasmtime_crate: coracle::wasmtime` to
 /// `bindgen!`.
 #[cfg(feature = "wasm")]
 pub use coracle_runtime_wasm::wasmtime;
 
-/// The answers of `/coracle/v1/why` and `/coracle/v1/status`.
+/// The response types of `/coracle/v1/why` and `/coracle/v1/status`.
 pub use coracle_why as why;

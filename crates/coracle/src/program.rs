@@ -1,5 +1,5 @@
-//! What only the binary `coracle` needs. This is no part of the library's API, and changes without
-//! notice.
+//! Internals that only the `coracle` binary needs. This module is not part of the library's API,
+//! and may change without notice.
 
 use axum::body::Body;
 use bytes::Bytes;
@@ -33,12 +33,12 @@ pub use coracle_replica::member_file::{last_address, last_members};
 pub struct InProcessClient(Connector);
 
 impl InProcessClient {
-    /// A client that outlives any one member of the cluster.
+    /// Creates a client that keeps working when any one member stops.
     pub fn new(cluster: &Cluster) -> Self {
         Self(cluster.members.connector())
     }
 
-    /// Sends a request. The response is a 503 while no member runs.
+    /// Sends a request. The response is a 503 while no member is running.
     pub fn send(
         &self,
         request: http::Request<Bytes>,
@@ -47,8 +47,8 @@ impl InProcessClient {
     }
 }
 
-/// Whether other machines can join: the cluster keeps its state, listens, and has one member in
-/// this process.
+/// Returns whether other machines can join. That requires a data directory, a listener, and a
+/// single member in this process.
 pub fn can_grow(cluster: &Cluster) -> bool {
     cluster.can_grow()
 }
@@ -62,42 +62,44 @@ pub fn is_worker(cluster: &Cluster) -> bool {
 /// it.
 pub async fn until_keys_change(cluster: &Cluster, known: &str) {
     let mut trust = cluster.server().api.keyring.subscribe();
-    // The cluster keeps the sender.
+    // This cannot fail, because the cluster holds the sender.
     let _ = trust.wait_for(|trust| trust.identity.token != known).await;
 }
 
-/// One line for the owner of a member that was removed: how to join anew, and which claims that
-/// destroys.
+/// Returns one line of advice for the owner of a removed member: how to rejoin, and which claims
+/// that would destroy.
 pub fn advice_for_removed(cluster: &Cluster) -> String {
     cluster.members.advice_for_removed()
 }
 
-/// Stops and starts members when clients ask (`coracle members stop`), and never returns. Without
-/// this task the cluster refuses them.
+/// Stops and starts members at the request of clients (`coracle members stop`). Never returns.
+/// Without this task, the cluster rejects such requests.
 pub async fn take_orders(cluster: &Cluster) {
     cluster.take_orders().await;
 }
 
-/// The builder's options for the binary.
+/// Builder options that only the binary uses.
 pub trait ProgramOptions {
-    /// Overrides [`FEATURE_LEVEL`] with a level of 1 or more, for tests of upgrades. A cluster uses
-    /// the lowest level of its members. A member below its cluster's level stops with an error.
+    /// Overrides [`FEATURE_LEVEL`] with a level of 1 or more, for upgrade tests. A cluster uses the
+    /// lowest level among its members. A member whose level is below its cluster's stops with an
+    /// error.
     #[must_use]
     fn feature_level(self, level: u32) -> Self;
 
-    /// Gives the OpenAPI documents, and with them `kubectl explain`, descriptions of types and
-    /// fields. The text has the form of [`coracle_api::openapi::DescriptionTable`]. The server
-    /// calls the function when a client first reads such a document.
+    /// Adds descriptions of types and fields to the OpenAPI documents, and thereby to
+    /// `kubectl explain`. The text is in the format of [`coracle_api::openapi::DescriptionTable`].
+    /// The server calls the function when a client first reads such a document.
     #[must_use]
     fn descriptions(self, text: fn() -> String) -> Self;
 
-    /// Lets a cluster in memory stand in for the kube-apiserver of a test suite.
+    /// Lets an in-memory cluster stand in for a test suite's kube-apiserver.
     #[must_use]
     fn stand_in(self, settings: StandIn) -> Self;
 
-    /// Lets a helper change the host's network if this process lacks the privilege. Docker Engine
-    /// runs this program with these arguments, as root in the machine's network. The program must
-    /// then only call [`help_host_network`]. The helper ends with this process.
+    /// Lets a helper configure the host network if this process lacks the privilege. Docker Engine
+    /// runs the current binary with these arguments, as root in the host's network namespace. The
+    /// binary must then do nothing but call [`help_host_network`]. The helper exits when this
+    /// process does.
     #[cfg(feature = "docker")]
     #[must_use]
     fn host_network_helper(self, arguments: impl IntoIterator<Item = impl Into<String>>) -> Self;
@@ -129,7 +131,7 @@ impl ProgramOptions for ClusterBuilder {
     }
 }
 
-/// Refuses a kind that no cluster can serve, so that no cluster starts for it.
+/// Rejects kinds that no cluster can serve, so that the caller can fail before it starts a cluster.
 pub fn check_kinds(manifest: &Manifest) -> Result<(), Error> {
     let registry = Registry::builtin();
     for entry in &manifest.entries {
@@ -146,13 +148,14 @@ pub fn check_kinds(manifest: &Manifest) -> Result<(), Error> {
     Ok(())
 }
 
-/// The parameters and the body of a request that applies or deletes a manifest.
+/// Returns the parameters and body of a request that applies or deletes a manifest.
 pub fn request(manifest: &Manifest, options: &ApplyOptions) -> (ApplyParameters, Bytes) {
     let objects: Vec<&[u8]> = manifest.entries.iter().map(|entry| &*entry.json).collect();
     (options.to_parameters(), objects.join(&b'\n').into())
 }
 
-/// Gives the answer to a [`request`] the places and warnings of the manifest's own files.
+/// Adds the source locations and warnings of the manifest's own files to the response to a
+/// [`request`].
 pub fn relocate(report: &mut Report, manifest: &Manifest) {
     for object in &mut report.objects {
         if let Some(entry) = manifest.entries.get(object.index) {
@@ -165,7 +168,7 @@ pub fn relocate(report: &mut Report, manifest: &Manifest) {
     }
 }
 
-/// Whether an apply that waits would be done with this object.
+/// Returns whether a waiting apply would consider this object done.
 pub fn is_ready(resource: &coracle_api::GroupResource, object: &Value) -> bool {
     matches!(
         condition::of_applied(resource, object),
@@ -173,7 +176,7 @@ pub fn is_ready(resource: &coracle_api::GroupResource, object: &Value) -> bool {
     )
 }
 
-/// The members behind a cluster, for the workspace's tests of their internals.
+/// Returns the members behind a cluster, for the workspace's tests of their internals.
 pub fn member_set(cluster: &Cluster) -> &coracle_member::member_set::MemberSet {
     &cluster.members
 }

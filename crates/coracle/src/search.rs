@@ -1,4 +1,4 @@
-//! The search for a controller's bugs: a scenario, and the order of its runs.
+//! The fault search that finds bugs in a controller: its scenario and the order of its runs.
 
 use std::fmt;
 use std::panic::resume_unwind;
@@ -17,16 +17,19 @@ use futures_util::FutureExt as _;
 
 use crate::{Cluster, ClusterBuilder, ClusterClock, Error, Fault, IntoManifest, Manifest};
 
-/// Longer than the five minutes after which many controllers repeat a failed reconcile.
+/// The default quiet period. It exceeds the five minutes after which many controllers retry a
+/// failed reconcile.
 const QUIET_PERIOD: Duration = Duration::from_mins(6);
-/// Each thread holds a whole cluster.
+/// The maximum number of threads, each of which holds a whole cluster.
 const THREADS_MAX: usize = 64;
-/// The stack of a main thread on Linux, because the first runs may have had that.
+/// The stack size of a main thread on Linux, because the first runs may have used that thread.
 const STACK_BYTES: usize = 8 << 20;
 
-/// Runs a controller through a scenario without faults, and then once for each [`Fault`] at each of
-/// its writes and watch events. After each step, every run must reach the state of the run without
-/// faults. `docs/guides/testing.md` is the guide.
+/// Finds bugs in a controller by injecting faults.
+///
+/// The search runs the controller through a scenario without faults, and then once for each
+/// [`Fault`] at each of its writes and watch events. After each step, every run must reach the same
+/// state as the fault-free run. See `docs/guides/testing.md` for a guide.
 ///
 /// ```
 /// use futures_util::StreamExt as _;
@@ -72,18 +75,18 @@ impl fmt::Debug for Search {
     }
 }
 
-/// The size of a search that found nothing.
+/// Statistics of a search that found no bug.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SearchSummary {
-    /// The controller's writes in a run without faults.
+    /// The number of writes that the controller made in a run without faults.
     pub writes: usize,
-    /// The events of its watches in that run.
+    /// The number of watch events that it received in that run.
     pub events: usize,
-    /// The runs with faults.
+    /// The number of runs with faults.
     pub runs: usize,
-    /// Those of them that prove nothing: no fault happened, or a step failed while a watch was
-    /// held.
+    /// The number of those runs that were inconclusive, because no fault happened or a step failed
+    /// while a watch was held.
     pub void: usize,
 }
 
@@ -110,12 +113,12 @@ pub struct SearchFailure {
 }
 
 impl SearchFailure {
-    /// The faults that show the bug. It is empty if the bug needs none.
+    /// Returns the faults that trigger the bug. The list is empty if the bug needs none.
     pub fn plan(&self) -> &[Fault] {
         &self.plan
     }
 
-    /// The problems, one line each. It is empty if the search could not run.
+    /// Returns the problems, one line each. The list is empty if the search could not run.
     pub fn problems(&self) -> &[String] {
         &self.problems
     }
@@ -144,8 +147,9 @@ impl fmt::Debug for SearchFailure {
 impl std::error::Error for SearchFailure {}
 
 impl Search {
-    /// A search without steps. Each run has a new cluster from this builder under virtual time,
-    /// with the builder's seed or 1. It runs the controller as [`Cluster::controller`] does.
+    /// Creates a search without steps. Each run starts a new cluster from this builder under
+    /// virtual time, with the builder's seed or 1. The controller runs as with
+    /// [`Cluster::controller`].
     pub fn new<F>(
         cluster: ClusterBuilder,
         controller: impl Fn(kube::Client) -> F + Send + Sync + 'static,
@@ -177,11 +181,11 @@ impl Search {
         search.step("the controller's start", async |_| Ok(()))
     }
 
-    /// Adds a step that does anything with the cluster. After each step the search waits until the
-    /// cluster is quiet.
+    /// Adds a step that runs arbitrary code against the cluster. After each step, the search waits
+    /// until the cluster is quiet.
     ///
-    /// A step should not wait for the controller or check its work, because a fault may hold the
-    /// controller up. Use an invariant instead.
+    /// A step should not wait for the controller or check its work, because a fault may delay the
+    /// controller. Use an invariant instead.
     pub fn step(
         mut self,
         name: impl Into<String>,
@@ -236,8 +240,8 @@ impl Search {
         })
     }
 
-    /// Adds a condition that must hold before the first step and after each, once the cluster is
-    /// quiet and the faults are over.
+    /// Adds a condition that must hold before the first step and after each step, once the cluster
+    /// is quiet and the faults are over.
     ///
     /// ```
     /// # use k8s_openapi::api::core::v1::Secret;
@@ -256,7 +260,7 @@ impl Search {
         })
     }
 
-    /// Adds a condition that must hold at every moment, also during a fault.
+    /// Adds a condition that must hold at all times, even during a fault.
     pub fn always(
         self,
         name: impl Into<String>,
@@ -274,31 +278,32 @@ impl Search {
         self
     }
 
-    /// Leaves a kind (`jobs`), an object (`configmap/hosts`) or a field (`website:status.attempts`)
-    /// out of the comparison. Its changes also do not keep the cluster from being quiet.
+    /// Excludes a kind (`jobs`), an object (`configmap/hosts`) or a field
+    /// (`website:status.attempts`) from the comparison. Changes to it are also ignored when
+    /// deciding whether the cluster is quiet.
     pub fn ignore(mut self, what: &str) -> Self {
         self.scenario.comparison.ignored.push(Ignored::parse(what));
         self
     }
 
-    /// How long nothing must change before the search judges a state; six minutes by default.
-    /// It must exceed the controller's longest delay before a retry.
+    /// Sets how long the cluster must stay unchanged before the search checks its state. The
+    /// default is six minutes. The period must exceed the controller's longest retry delay.
     pub fn quiet_period(mut self, period: Duration) -> Self {
         self.scenario.quiet_period = period;
         self
     }
 
-    /// Also tries this many random pairs of faults, after all single ones.
+    /// Also tries this many random pairs of faults, after all single faults.
     pub fn pairs(mut self, count: usize) -> Self {
         self.pairs = count;
         self
     }
 
-    /// Makes this many runs at a time, at most 64; 0 means one for each processor. The report is
-    /// the same for any number.
+    /// Sets the number of parallel runs, up to 64. Zero means one per CPU. The report does not
+    /// depend on this number.
     ///
-    /// The default is 1, because runs disturb each other if they share state, such as a static or
-    /// the fake of another system.
+    /// The default is 1, because runs interfere with each other if they share state, such as a
+    /// static or a fake of another system.
     pub fn threads(mut self, count: usize) -> Self {
         self.threads = if count > 0 {
             count
@@ -308,26 +313,26 @@ impl Search {
         self
     }
 
-    /// Tries only the faults that `keeps` accepts, for example to look past a known bug.
+    /// Tries only the faults that `keeps` accepts, for example to skip a known bug.
     pub fn filter(mut self, keeps: impl Fn(&Fault) -> bool + Send + Sync + 'static) -> Self {
         self.filter = Box::new(keeps);
         self
     }
 
-    /// Tries only this plan, which is the JSON of a report. The environment variable
-    /// `CORACLE_REPLAY` does the same.
+    /// Tries only this plan, given as the JSON from a report. Setting the `CORACLE_REPLAY`
+    /// environment variable has the same effect.
     pub fn replay(mut self, plan: impl Into<String>) -> Self {
         self.replay = Some(plan.into());
         self
     }
 
-    /// Runs the search until its first failure. Call it from a plain `#[test]`, because each run
-    /// has a tokio runtime of its own.
+    /// Runs the search until the first failure. Call this from a plain `#[test]`, because each run
+    /// creates its own tokio runtime.
     ///
     /// # Errors
     ///
-    /// The report of a bug. Also when the cluster or a manifest is invalid, the controller makes no
-    /// write, or a replayed fault never happens.
+    /// Returns a report if a bug is found. Also fails if the cluster or a manifest is invalid, the
+    /// controller writes nothing, or a replayed fault never happens.
     pub fn run(mut self) -> Result<SearchSummary, SearchFailure> {
         if let Some(error) = self.invalid.take() {
             return Err(SearchFailure::invalid(error));
@@ -349,6 +354,7 @@ impl Search {
         })?;
 
         let seed = self.seed;
+        // The first fault-free run defines the states that all other runs must reach.
         let expected = self.attempt(seed, &[], None)?;
         let registry = expected.states[expected.step].view.registry();
         if let Some(unknown) = self
@@ -363,12 +369,13 @@ impl Search {
                 unknown.kind
             )));
         }
+        // A second fault-free run with another seed shows what varies between correct runs.
         let other = self.attempt(seed.wrapping_add(1), &[], None)?;
         self.scenario
             .comparison
             .learn(&expected.states, &other.states);
-        // This run has the short waits of those with faults, so the same request is the nth in
-        // both.
+        // This fault-free run uses the same short waits as the runs with faults, so that requests
+        // have the same numbers in both.
         let usual = self.attempt(seed, &[], Some((&expected, None)))?;
 
         let count = |is: fn(&Subject) -> bool| {
@@ -407,7 +414,7 @@ impl Search {
         }
         let mut singles = plans::singles(&usual.journal, &other.journal, usual.step);
         singles.retain(&self.filter);
-        // All single faults come first, so no part of a failing pair fails alone.
+        // All single faults are tried first, so neither half of a failing pair fails on its own.
         let pairs = plans::pairs(&singles, self.pairs, seed);
         let plans = singles.iter().map(|fault| vec![fault.clone()]).chain(pairs);
         let [runs, void] = self.attempt_all(seed, plans, (&expected, Some(&usual)))?;
@@ -418,8 +425,8 @@ impl Search {
         })
     }
 
-    /// Counts the runs and the void ones. Threads take plans in order and finish each, so a failure
-    /// is always the earliest one.
+    /// Runs all plans, and returns the number of runs and of void runs. Threads take plans in order
+    /// and finish each one, so the reported failure is always the earliest.
     fn attempt_all(
         &self,
         seed: u64,
@@ -443,13 +450,15 @@ impl Search {
                     void.fetch_add(is_void.into(), Ordering::Relaxed);
                 }
                 Err(failure) => {
+                    // Stop handing out plans. Runs in progress still finish, and one of them may be
+                    // earlier.
                     *plans() = None;
                     return Some((index, failure));
                 }
             }
         };
         let first = std::thread::scope(|scope| {
-            // A report takes its test's name from the thread. If the system refuses a thread, the
+            // A report takes the test's name from its thread. If a thread cannot be spawned, the
             // others do its work.
             let name = std::thread::current().name().unwrap_or("main").to_owned();
             let spawn = |_| {
@@ -474,8 +483,8 @@ impl Search {
         )
     }
 
-    /// One run. `earlier` has the run with the expected states, and the one whose writes a report
-    /// compares.
+    /// Performs one run. `earlier` holds the run with the expected states, and the run whose writes
+    /// a report compares against.
     fn attempt(
         &self,
         seed: u64,

@@ -1,5 +1,5 @@
-//! Authentication: maps bearer tokens to users. Each member's administrator's token is a random
-//! text; ServiceAccounts have signed ones.
+//! Authentication: maps bearer tokens to users. Each member's admin token is a random string, while
+//! ServiceAccount tokens are signed.
 
 use std::sync::Arc;
 
@@ -12,10 +12,10 @@ use serde_json::{Value, json};
 
 use crate::keyring::{Credential, Holder, Keyring};
 
-/// The user of every administrator's token.
+/// The user that every admin token authenticates as.
 const ADMIN: &str = "admin";
 
-/// Checks and signs tokens with the keys of the moment.
+/// Verifies and signs tokens with the current keys.
 #[derive(Debug)]
 pub struct Authenticator {
     keyring: Arc<Keyring>,
@@ -23,13 +23,12 @@ pub struct Authenticator {
 }
 
 impl Authenticator {
-    /// An authenticator that knows the tokens of this keyring and issuer.
     pub fn new(keyring: Arc<Keyring>, issuer: String) -> Self {
         Self { keyring, issuer }
     }
 
-    /// The user and the credential of an `Authorization` header. A request without one is
-    /// anonymous, and an unknown token is an error.
+    /// Returns the user and credential for an `Authorization` header. A request without a bearer
+    /// token is anonymous, and an unknown token is an error.
     pub fn user(
         &self,
         authorization: Option<&str>,
@@ -62,6 +61,7 @@ impl Authenticator {
             }
             None => "the token is unknown".into(),
         };
+        // The reason is only logged, so an unauthenticated client learns nothing about the token.
         tracing::debug!(%why, "a bearer token was refused");
         Err(Status::failure(
             401,
@@ -70,7 +70,7 @@ impl Authenticator {
         ))
     }
 
-    /// Answers the API server's callouts about tokens.
+    /// Handles the API server's callouts for signing and checking tokens.
     pub fn answer(&self, callout: Callout) -> Result<Value, Status> {
         let trust = self.keyring.trust();
         let key = &trust.identity.token_key;

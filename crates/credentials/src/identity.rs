@@ -1,9 +1,9 @@
-//! A cluster's credentials: its authorities, the administrator's token, and the key of
-//! ServiceAccounts' tokens.
+//! A cluster's credentials: its CAs, the admin token, and the signing key for ServiceAccount
+//! tokens.
 //!
 //! Every full member has the keys and can sign. A joining member receives them over a connection
-//! that it has verified, and makes its own token. A worker generates an identity that no other
-//! member trusts. It only protects the worker's own port, for `coracle down`.
+//! that it has verified, and creates its own token. A worker generates an identity that no other
+//! member trusts. That identity only protects the worker's own port, for `coracle down`.
 
 use std::fs;
 use std::net::Ipv4Addr;
@@ -18,20 +18,20 @@ use serde::{Deserialize, Serialize};
 use crate::tls::{Authority, LINKS_MAX, ca_hash, random_token};
 use crate::tokens::TokenKey;
 
-/// The authority of the API server and its users, but for its key, by which a directory is known as
-/// a cluster's.
+/// The CA certificate for the API server and its users. Its key is stored separately, in the file
+/// that marks a directory as a cluster's data directory.
 const CERTIFICATE: &str = "ca.crt";
-/// The authority of members.
+/// The certificate of the CA that signs member certificates.
 const PEER_CERTIFICATE: &str = "peer-ca.crt";
 const PEER_KEY: &str = "peer-ca.key";
-/// The file of the administrator's token, which this user's other programs read.
+/// The admin token file, which the same user's other programs read.
 const TOKEN: &str = "admin.token";
-/// The key of ServiceAccounts' tokens, sealed.
+/// The sealed signing key for ServiceAccount tokens.
 const TOKEN_KEY: &str = "sa.key";
-/// The pod range that the cluster's first start chose. The default range has no file.
+/// The pod range chosen when the cluster first started. The file is absent for the default range.
 const POD_RANGE: &str = "pod-range";
-/// The files of an identity in the order in which they are written: the last one makes a directory
-/// a cluster's.
+/// The files of an identity, in the order they are written. The last one marks the directory as
+/// belonging to a cluster.
 const FILES: [&str; 6] = [
     PEER_CERTIFICATE,
     PEER_KEY,
@@ -40,35 +40,36 @@ const FILES: [&str; 6] = [
     TOKEN_KEY,
     MARK,
 ];
-/// The common names of the authorities.
+/// The common names of the CAs.
 const FRONT_PROXY: &str = "coracle-front-proxy-ca";
 const CLUSTER: &str = "coracle-ca";
 const PEERS: &str = "coracle-peer-ca";
 
-/// A cluster's identity.
+/// A cluster's CAs and keys, together with this member's admin token.
 pub struct Identity {
-    /// Signs for the API server and for its users.
+    /// Signs the certificates of the API server and its users.
     pub authority: Authority,
-    /// Signs for members, never for users. So a user's certificate opens no peer connection.
+    /// Signs only member certificates, so a user's certificate cannot open a peer connection.
     ///
-    /// No replacement changes it, because a member that slept through one must still connect. The
-    /// member list names each member's key, so a member refuses a certificate for any other key.
+    /// Key rotation never replaces this CA, because a member that was offline during a rotation
+    /// must still be able to connect. The member list pins each member's key, so members reject a
+    /// certificate for any other key.
     pub peer_authority: Authority,
-    /// This member's token of the user `admin`.
+    /// This member's token for the user `admin`.
     pub token: String,
     pub token_key: Arc<TokenKey>,
-    /// The chosen pod range. It travels with the credentials, because a member needs it before it
-    /// reads the log.
+    /// The chosen pod range. It is stored with the credentials because a member needs it before
+    /// reading the log.
     pub pod_range: Option<(Ipv4Addr, u8)>,
-    /// `None` while the cluster has the keys of its first start.
+    /// `None` while the cluster still has its original keys.
     replacement: Option<Replacement>,
 }
 
-/// The keys that replace a cluster's earlier ones. The replicated state brings them to every
-/// member.
+/// The keys that replace a cluster's earlier ones. They reach every member through the replicated
+/// state.
 ///
-/// A data directory keeps them as JSON in the file of the authority's key, so that one write
-/// replaces all.
+/// A data directory stores them as JSON in the CA key's file, so that a single write replaces all
+/// of them.
 #[derive(Clone, Deserialize, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Replacement {
@@ -76,12 +77,12 @@ pub struct Replacement {
     pub(crate) generation: u64,
     authority: Authority,
     front_proxy_authority: Authority,
-    /// PEM.
+    /// The signing key for ServiceAccount tokens, in PEM format.
     token_key: String,
-    /// [`Identity::short_name`], which containers carry.
+    /// The cluster's [`Identity::short_name`]. It survives rotations because containers carry it.
     short_name: String,
-    /// The certificates of the last authorities, PEM. The command with which a member once joined
-    /// names one of them.
+    /// The certificates of the most recent former CAs, in PEM format. A member's original join
+    /// command refers to one of them.
     former: Vec<String>,
 }
 
@@ -95,7 +96,7 @@ impl Replacement {
         })
     }
 
-    /// The replacement in a data directory, if it has one.
+    /// Loads the replacement from a data directory, if there is one.
     fn kept_in(directory: &DataDirectory) -> Option<Self> {
         serde_json::from_slice(&directory.read(MARK).ok()??).ok()
     }
@@ -147,11 +148,12 @@ impl std::fmt::Debug for Identity {
     }
 }
 
-/// An identity as the files of a data directory, by name.
+/// An identity as pairs of file name and contents.
 pub type IdentityFiles = Vec<(String, String)>;
 
 impl Identity {
-    /// A new one, for a cluster in memory. Without a `token_key` (PEM) it generates that, too.
+    /// Generates an identity for an in-memory cluster. A token key is generated too, unless
+    /// `token_key` provides one in PEM format.
     pub fn generate(
         pod_range: Option<(Ipv4Addr, u8)>,
         token_key: Option<&str>,
@@ -176,8 +178,8 @@ impl Identity {
         })
     }
 
-    /// The authority of the front proxy. It signs for no user, so no user can pose as the front
-    /// proxy.
+    /// Returns the front proxy's CA. It never signs user certificates, so no user can pose as the
+    /// front proxy.
     pub fn front_proxy_authority(&self) -> &Authority {
         self.replacement
             .as_ref()
@@ -186,7 +188,7 @@ impl Identity {
             })
     }
 
-    /// Generates the next keys.
+    /// Generates the keys for the next rotation.
     pub fn next_keys(&self) -> Result<NextKeys<Self>, Error> {
         let generation = self.generation() + 1;
         let former = self
@@ -215,17 +217,17 @@ impl Identity {
 
     /// Writes a replaced identity over its predecessor.
     ///
-    /// The token comes first, so the old token is never valid with the new keys. After a crash
-    /// before the keys, the member finds the replacement in its log again. After a crash behind
-    /// them, [`Self::kept_in`] writes the certificate.
+    /// The token is written first, so the old token is never valid with the new keys. If the member
+    /// crashes before writing the keys, it finds the replacement in its log again. If it crashes
+    /// afterward, [`Self::kept_in`] writes the certificate.
     pub(crate) fn save(&self, directory: &DataDirectory) -> Result<(), Error> {
         [TOKEN, MARK, TOKEN_KEY, CERTIFICATE]
             .into_iter()
             .try_for_each(|name| write(directory, name, &self.text(name)))
     }
 
-    /// A name that distinguishes this cluster on its machine and network: a few digits of its first
-    /// authority's digest.
+    /// Returns a name that distinguishes this cluster on its machine and network: the first few
+    /// digits of its original CA's digest.
     pub fn short_name(&self) -> String {
         use sha2::{Digest as _, Sha256};
 
@@ -236,7 +238,7 @@ impl Identity {
         hex::encode(&digest[..4])
     }
 
-    /// The certificates of a data directory's authority and of its last predecessors.
+    /// Returns the certificates of a data directory's CA and its most recent predecessors.
     pub fn certificates_of(directory: &DataDirectory) -> impl Iterator<Item = String> {
         let former = Replacement::kept_in(directory)
             .into_iter()
@@ -245,8 +247,8 @@ impl Identity {
     }
 
     /// Loads or creates the identity of a data directory. Private keys are sealed. The certificate
-    /// and the administrator's token are plain, because this user's other programs read them. Only
-    /// a new identity takes `pod_range`.
+    /// and the admin token are stored in plain text, because the same user's other programs read
+    /// them. `pod_range` applies only to a new identity.
     pub fn kept_in(
         directory: &DataDirectory,
         pod_range: Option<(Ipv4Addr, u8)>,
@@ -271,6 +273,7 @@ impl Identity {
         if let Some(replacement) = Replacement::kept_in(directory) {
             let authority = replacement.authority.clone();
             let token_key = TokenKey::read(&replacement.token_key)?.into();
+            // A crash during `save` can leave the old certificate next to the new keys.
             if !read(directory, CERTIFICATE).is_ok_and(|found| found == authority.certificate) {
                 write(directory, CERTIFICATE, &authority.certificate)?;
             }
@@ -286,7 +289,7 @@ impl Identity {
         let token_key = Arc::new(TokenKey::read(
             &directory.kept_from_birth(TOKEN_KEY, TokenKey::generate)?,
         )?);
-        // The authority's key is written last, because it marks the directory as a cluster's.
+        // The CA's key is written last, because it marks the directory as a cluster's.
         let authority = authority(directory, (CERTIFICATE, MARK), CLUSTER)?;
         Ok(Self {
             authority,
@@ -313,7 +316,7 @@ impl Identity {
         text.to_owned()
     }
 
-    /// All files of the identity, for a backup.
+    /// Returns all files of the identity, for a backup.
     pub fn files(&self) -> IdentityFiles {
         let range = self
             .pod_range
@@ -325,7 +328,7 @@ impl Identity {
             .collect()
     }
 
-    /// The files for a joining member: all but this member's token.
+    /// Returns the files to send to a joining member: everything except this member's token.
     pub fn shared_files(&self) -> IdentityFiles {
         self.files()
             .into_iter()
@@ -333,7 +336,8 @@ impl Identity {
             .collect()
     }
 
-    /// Gives a new data directory the identity of a backup, or of the cluster that it joins.
+    /// Writes the identity from a backup, or from the cluster being joined, into a new data
+    /// directory.
     pub fn restore(directory: &DataDirectory, files: &[(String, String)]) -> Result<(), Error> {
         write_range(
             directory,
@@ -345,7 +349,7 @@ impl Identity {
         for name in FILES {
             match files.iter().find(|(found, _)| found == name) {
                 Some((_, text)) => write(directory, name, text)?,
-                // The start makes one.
+                // A joining member receives no token, and generates one on startup.
                 None if name == TOKEN => {}
                 None => {
                     return Err(Error::new(
@@ -368,7 +372,7 @@ fn write(directory: &DataDirectory, name: &str, text: &str) -> Result<(), Error>
         .map_err(|source| Error::file("write", &directory.path().join(name), source))
 }
 
-/// The certificate of the cluster's authority among an identity's files, PEM.
+/// Finds the cluster's PEM-encoded CA certificate among an identity's files.
 pub fn certificate_in(files: &[(String, String)]) -> Option<&str> {
     files
         .iter()
@@ -376,7 +380,8 @@ pub fn certificate_in(files: &[(String, String)]) -> Option<&str> {
         .map(|(_, text)| text.as_str())
 }
 
-/// An authority of a data directory: its certificate and, sealed, its key.
+/// Loads or creates a CA in a data directory. The certificate is stored in plain text and the key
+/// is sealed.
 fn authority(
     directory: &DataDirectory,
     (certificate, key): (&str, &str),

@@ -1,4 +1,4 @@
-//! The keys that a process signs with and the credentials that it accepts. Both follow the
+//! The keys that a process signs with and the credentials that it accepts. Both track the
 //! replicated state.
 //!
 //! [`coracle_engine::credentials`] decides which credentials are valid. The keyring shares its
@@ -22,7 +22,7 @@ use crate::identity::Identity;
 /// The keys of this process and the credentials that it accepts, at one revision.
 pub type Trust = coracle_engine::credentials::Trust<Identity>;
 
-/// The newest [`Trust`] of a process. Its members share it.
+/// Holds the latest [`Trust`] of a process, shared by all of its members.
 #[derive(Debug)]
 pub struct Keyring {
     trust: watch::Sender<Arc<Trust>>,
@@ -31,7 +31,7 @@ pub struct Keyring {
 }
 
 impl Keyring {
-    /// The keyring of a process that starts with this identity, which the directory has.
+    /// Creates a keyring with an initial identity, which must already be saved in `directory`.
     pub fn new(identity: Identity, directory: Option<DataDirectory>) -> Self {
         let saved = directory.map(|directory| Mutex::new((directory, identity.generation())));
         Self {
@@ -52,13 +52,14 @@ impl Keyring {
         self.trust.subscribe()
     }
 
-    /// Takes the keys and revocations of a member's state, unless another member of the process is
-    /// ahead.
+    /// Adopts the keys and revocations from a member's state, unless another member in this process
+    /// has already supplied newer ones.
     pub fn follow(&self, view: &View) -> Result<(), Error> {
         let mut result = Ok(());
-        // The first check spares most steps the write lock.
+        // Check under the read lock first, so that most steps avoid the write lock.
         if self.trust.borrow().is_behind(view) {
             self.trust.send_if_modified(|trust| {
+                // Check again, because another member may have updated the keyring in between.
                 let is_behind = trust.is_behind(view);
                 if is_behind {
                     result = trust.follow(view).map(|newer| *trust = Arc::new(newer));
@@ -69,7 +70,7 @@ impl Keyring {
         result
     }
 
-    /// Takes the generation of the cluster's keys on a worker.
+    /// Records the cluster's key generation on a worker.
     pub fn follow_as_worker(&self, key_generation: u64) {
         if self.trust().key_generation != key_generation {
             let mut trust = Trust::new(self.identity());
@@ -85,7 +86,8 @@ impl Keyring {
     ) -> impl Future<Output = Status> + Send + use<> {
         let mut trust = self.subscribe();
         let credential = credential.clone();
-        // Tokio's budget would let a busy request run on without a look at this future.
+        // Opt out of tokio's cooperative budget. Otherwise a busy request could exhaust it and keep
+        // running without this future noticing the revocation.
         tokio::task::coop::unconstrained(async move {
             let ended = trust
                 .wait_for(|trust| trust.check(&credential).is_err())
@@ -97,7 +99,7 @@ impl Keyring {
         })
     }
 
-    /// Writes replaced keys into the data directory. Blocks.
+    /// Writes rotated keys to the data directory. This call blocks.
     fn save(&self) -> Result<(), Error> {
         let Some(saved) = &self.saved else {
             return Ok(());

@@ -1,4 +1,4 @@
-//! The driver's part of the signers: it reads X.509, and has the authority's key and the system's
+//! The driver side of the signers: it parses X.509, and has access to the CA's key and the system's
 //! randomness.
 
 mod certificate;
@@ -19,7 +19,7 @@ use x509_parser::prelude::{FromDer as _, GeneralName, ParsedExtension, X509Certi
 use crate::keyring::Keyring;
 use crate::tls::{Authority, CERTIFICATE_DAYS};
 
-/// The parser that the API server validates with.
+/// The parser that the API server uses for validation.
 pub const PARSER: X509Parser = X509Parser {
     request_names: |der, group| Ok(organizations(&parse(der)?).contains(&group)),
     check_certificate: |der| {
@@ -29,7 +29,7 @@ pub const PARSER: X509Parser = X509Parser {
     },
 };
 
-/// Runs until the member stops.
+/// Signs CertificateSigningRequests until the member stops.
 pub async fn run(reconciler: Reconciler, keyring: Arc<Keyring>, replica: Arc<Replica>) {
     let sign = |asked: Issue| {
         issue(
@@ -45,7 +45,7 @@ pub async fn run(reconciler: Reconciler, keyring: Arc<Keyring>, replica: Arc<Rep
         .await;
 }
 
-/// Signs the tokens of Secrets until the member stops.
+/// Fills ServiceAccount token Secrets with signed tokens until the member stops.
 pub async fn fill_secrets(reconciler: Reconciler, keyring: Arc<Keyring>) {
     let data = |(namespace, claims): (String, Value)| {
         let identity = keyring.identity();
@@ -108,13 +108,15 @@ fn requested(der: &[u8]) -> Result<Requested, String> {
 fn parse(der: &[u8]) -> Result<X509CertificationRequest<'_>, String> {
     let (_, request) =
         X509CertificationRequest::from_der(der).map_err(|error| format!("x509: {error}"))?;
+    // The signature proves that the requester holds the private key.
     request
         .verify_signature()
         .map_err(|error| format!("x509: {error}"))?;
     Ok(request)
 }
 
-/// The groups, read as `tls::user_of` reads them from the certificate.
+/// Returns the requested groups, read the same way that `tls::user_of` reads them from a
+/// certificate.
 fn organizations<'a>(request: &'a X509CertificationRequest<'_>) -> Vec<&'a str> {
     request
         .certification_request_info
@@ -124,8 +126,8 @@ fn organizations<'a>(request: &'a X509CertificationRequest<'_>) -> Vec<&'a str> 
         .collect()
 }
 
-/// The requested alternative names of the four types that Kubernetes copies, each with its tag of
-/// RFC 5280.
+/// Returns the requested subject alternative names of the four types that Kubernetes copies, each
+/// with its RFC 5280 tag.
 fn alternative_names<'a>(request: &'a X509CertificationRequest<'_>) -> Vec<(u64, &'a [u8])> {
     let mut names = Vec::new();
     for extension in request.requested_extensions().into_iter().flatten() {

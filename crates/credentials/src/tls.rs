@@ -1,4 +1,4 @@
-//! The cluster's certificate authority and the certificate that the API server shows.
+//! The cluster's CA and the API server's serving certificate.
 //!
 //! Keys come from the operating system's randomness, never from the seeded generator.
 
@@ -26,7 +26,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use time::OffsetDateTime;
 
-/// The names that every API server answers to, beside its addresses.
+/// The names that every API server certificate covers, in addition to its addresses.
 const NAMES: [&str; 6] = [
     "localhost",
     "coracle",
@@ -36,18 +36,19 @@ const NAMES: [&str; 6] = [
     "kubernetes.default.svc.cluster.local",
 ];
 
-/// For how long a server's certificate is valid.
+/// How long a server certificate is valid.
 pub const CERTIFICATE_DAYS: i64 = 365;
-/// A certificate is signed anew when less than this remains of it.
+/// A certificate is renewed when its remaining lifetime drops below this.
 const RENEW_BEFORE: Duration = Duration::from_hours(24 * 335);
-/// 2026-12-01, in seconds. This program is younger, so a clock that shows an earlier time is wrong.
+/// 2026-12-01 as a Unix timestamp. This code was written later, so a clock that shows an earlier
+/// time is wrong.
 const CLOCK_MIN: i64 = 1_796_083_200;
-/// How many former authorities still verify the API server. rustls accepts six certificates between
-/// a server's and a trusted one.
+/// How many former CAs can still verify the API server. rustls accepts six intermediate
+/// certificates between a server certificate and a trusted root.
 pub(crate) const LINKS_MAX: usize = 4;
-/// The length of a user's serial number: a one, a revision, and random bytes.
+/// The length of a user certificate's serial number: the byte 1, a revision, and random bytes.
 const SERIAL_BYTES: usize = 18;
-/// Why locks are not poisoned.
+/// The `expect` message for locking a mutex.
 const UNBROKEN: &str = "nothing panics while it holds the lock";
 
 /// A certificate authority: its certificate and its private key, both PEM.
@@ -55,9 +56,9 @@ const UNBROKEN: &str = "nothing panics while it holds the lock";
 pub struct Authority {
     pub certificate: String,
     pub key: String,
-    /// This authority as its predecessor signed it, then the predecessor's own links; PEM. The API
-    /// server shows them, so a program that has read a former authority once still connects. The
-    /// former authority gets no trust from them.
+    /// This CA cross-signed by its predecessor, followed by the predecessor's own links, in PEM
+    /// format. The API server presents them so that clients that only know a former CA can still
+    /// connect. They grant no trust to the former CA.
     pub(crate) links: Vec<String>,
 }
 
@@ -68,7 +69,7 @@ impl std::fmt::Debug for Authority {
 }
 
 impl Authority {
-    /// A new authority of this name, valid for ten years from now.
+    /// Generates a CA that is valid for ten years from now.
     pub fn generate(common_name: &str) -> Result<Self, Error> {
         let key = new_key()?;
         let certificate = authority_params(common_name)
@@ -81,7 +82,7 @@ impl Authority {
         })
     }
 
-    /// An authority that only verifies.
+    /// Creates a CA that can verify but not sign.
     pub fn without_key(certificate: String) -> Self {
         Self {
             certificate,
@@ -90,7 +91,7 @@ impl Authority {
         }
     }
 
-    /// A new authority of this name that replaces this one.
+    /// Generates the CA that replaces this one, and cross-signs it.
     pub(crate) fn successor(&self, common_name: &str) -> Result<Self, Error> {
         let new = Self::generate(common_name)?;
         let key = KeyPair::from_pem(&new.key).map_err(Error::certificate)?;
@@ -104,13 +105,15 @@ impl Authority {
         Ok(Self { links, ..new })
     }
 
-    /// Whether the certificate is whole and about the key: both come from files.
+    /// Checks that the certificate is intact and matches the key, since both are read from files.
     pub(crate) fn check(&self) -> Result<(), Error> {
         let key = KeyPair::from_pem(&self.key).map_err(Error::certificate)?;
         let der = CertificateDer::from_pem_slice(self.certificate.as_bytes())
             .map_err(|e| Error::tls(&e))?;
         let (_, certificate) =
             x509_parser::parse_x509_certificate(&der).map_err(|e| Error::tls(&e))?;
+        // The signature does not cover the outer algorithm field, so verifying it would miss damage
+        // there.
         if certificate.signature_algorithm != certificate.tbs_certificate.signature {
             return Err(Error::tls("the certificate names two algorithms"));
         }
@@ -121,8 +124,8 @@ impl Authority {
         signed.map_err(|_| Error::tls("the certificate was not signed with the key"))
     }
 
-    /// Signs a certificate for a user: the request's key, this name, and a group. The request's own
-    /// names are left out.
+    /// Signs a user certificate for the request's key, with the given name and group. Any names in
+    /// the request itself are ignored.
     pub fn sign_user(
         &self,
         request: &str,
@@ -139,6 +142,8 @@ impl Authority {
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         (params.not_before, params.not_after) = validity(days);
         let expires = Timestamp::from_secs(params.not_after.unix_timestamp());
+        // Keep only the public key, so that the requester cannot choose its own subject or
+        // extensions.
         request.params = params;
         let certificate = request
             .signed_by(&self.issuer()?)
@@ -149,7 +154,7 @@ impl Authority {
         })
     }
 
-    /// Signs a certificate about a public key, for as many days. Returns PEM.
+    /// Signs a certificate for a public key, valid for `days` days, and returns it in PEM format.
     pub fn sign(
         &self,
         key: &impl rcgen::PublicKeyData,
@@ -167,7 +172,7 @@ impl Authority {
             .pem())
     }
 
-    /// The same about a key of one's own.
+    /// Like [`Self::sign`], but for a key pair that the caller holds.
     pub fn sign_own(
         &self,
         key: &KeyPair,
@@ -186,7 +191,7 @@ impl Authority {
         Ok(Arc::new(roots))
     }
 
-    /// When its certificate ends.
+    /// Returns when the CA's certificate expires.
     pub fn expires(&self) -> Option<Timestamp> {
         end_of(&CertificateDer::from_pem_slice(self.certificate.as_bytes()).ok()?)
     }
@@ -197,7 +202,7 @@ impl Authority {
     }
 }
 
-/// A certificate in PEM together with its key.
+/// Pairs a PEM-encoded certificate with its private key.
 pub fn certified(certificate: &str, key: &KeyPair) -> Result<CertifiedKey, Error> {
     let private = PrivateKeyDer::from_pem_slice(key.serialize_pem().as_bytes())
         .map_err(|e| Error::tls(&e))?;
@@ -219,8 +224,8 @@ fn authority_params(common_name: &str) -> CertificateParams {
     params
 }
 
-/// The certificate that an API server shows. It is signed anew before it ends, and when the
-/// machine's addresses or the authority change.
+/// An API server's serving certificate. It is reissued before it expires, and when the machine's
+/// addresses or the CA change.
 #[derive(Debug)]
 pub struct ServerCertificate(Mutex<Shown>);
 
@@ -251,8 +256,8 @@ impl Shown {
 }
 
 impl ServerCertificate {
-    /// A certificate for the names of every API server, these further names, and the machine's
-    /// present addresses.
+    /// Issues a certificate for the standard API server names, the additional `names`, and the
+    /// machine's current addresses.
     pub fn new(
         authority: Authority,
         names: &[SanType],
@@ -263,25 +268,25 @@ impl ServerCertificate {
         )?))))
     }
 
-    /// When the present one ends.
+    /// Returns when the current certificate expires.
     pub fn expires(&self) -> Option<Timestamp> {
         end_of(self.0.lock().expect(UNBROKEN).certificate.cert.first()?)
     }
 
-    /// Whether it needs [`Self::renew`] at this time.
+    /// Returns whether it is time to call [`Self::renew`].
     pub fn is_due(&self, now: Timestamp) -> bool {
         is_due(&self.0.lock().expect(UNBROKEN).certificate, now)
     }
 
-    /// Shows a new one from now on.
+    /// Issues a new certificate and serves it from now on.
     pub fn renew(&self, addresses: &[IpAddr]) -> Result<(), Error> {
         let mut shown = self.0.lock().expect(UNBROKEN);
         *shown = Shown::new(shown.authority.clone(), &shown.names, addresses)?;
         Ok(())
     }
 
-    /// The TLS configuration of the API server under this authority. A client certificate of the
-    /// authority is optional.
+    /// Returns the API server's TLS configuration, reissuing the certificate if the CA has changed.
+    /// Clients may present a certificate signed by this CA, but do not have to.
     pub fn config(&self, authority: &Authority) -> Result<Arc<rustls::ServerConfig>, Error> {
         let mut shown = self.0.lock().expect(UNBROKEN);
         if shown.authority.certificate != authority.certificate {
@@ -291,8 +296,8 @@ impl ServerCertificate {
     }
 }
 
-/// The TLS configuration of an API server. A client certificate of one of these authorities is
-/// optional.
+/// Builds the TLS configuration of an API server. Clients may present a certificate signed by one
+/// of the CAs in `clients`, but do not have to.
 pub fn server_config(
     clients: Arc<RootCertStore>,
     shown: Arc<dyn ResolvesServerCert>,
@@ -310,9 +315,11 @@ pub fn server_config(
     Ok(Arc::new(config))
 }
 
-/// A serial number that states the store's revision at the signing. That orders a certificate and a
-/// revocation without any clock.
+/// Generates a serial number that embeds the store's revision at signing time. This orders
+/// certificates relative to revocations without relying on a clock.
 pub(crate) fn serial_at(revision: Revision) -> Result<[u8; SERIAL_BYTES], Error> {
+    // The leading 1 keeps the DER integer positive and its length fixed, which `signed_at` relies
+    // on.
     let mut serial = [1; SERIAL_BYTES];
     serial[1..9].copy_from_slice(&revision.0.to_be_bytes());
     provider()
@@ -322,7 +329,8 @@ pub(crate) fn serial_at(revision: Revision) -> Result<[u8; SERIAL_BYTES], Error>
     Ok(serial)
 }
 
-/// The revision in a serial number of [`serial_at`]; zero for any other certificate.
+/// Returns the revision that [`serial_at`] embedded in a certificate's serial number, or zero for
+/// any other certificate.
 pub fn signed_at(der: &[u8]) -> Revision {
     let revision = x509_parser::parse_x509_certificate(der)
         .ok()
@@ -334,7 +342,8 @@ pub fn signed_at(der: &[u8]) -> Revision {
     Revision(revision.map_or(0, u64::from_be_bytes))
 }
 
-/// The end of a certificate's validity. A date after the year 2262 becomes the last [`Timestamp`].
+/// Returns when a certificate expires. Dates after the year 2262 saturate to the largest
+/// [`Timestamp`].
 pub fn end_of(der: &[u8]) -> Option<Timestamp> {
     let (_, certificate) = x509_parser::parse_x509_certificate(der).ok()?;
     Some(Timestamp::from_nanos(
@@ -346,8 +355,8 @@ pub fn end_of(der: &[u8]) -> Option<Timestamp> {
     ))
 }
 
-/// Whether a certificate of [`CERTIFICATE_DAYS`] needs renewal. The wall clock decides, because
-/// only it runs while a machine sleeps.
+/// Returns whether a certificate issued for [`CERTIFICATE_DAYS`] needs renewal. This uses the wall
+/// clock, the only clock that advances while a machine is suspended.
 pub fn is_due(certificate: &CertifiedKey, now: Timestamp) -> bool {
     certificate
         .cert
@@ -356,7 +365,8 @@ pub fn is_due(certificate: &CertifiedKey, now: Timestamp) -> bool {
         .is_none_or(|end| end.saturating_since(now) < RENEW_BEFORE)
 }
 
-/// An IP address, a DNS name or `*.DOMAIN` as a name in a certificate. `None` for any other text.
+/// Parses an IP address, a DNS name or `*.DOMAIN` as a subject alternative name. Returns `None` for
+/// any other string.
 pub fn alternative_name(text: &str) -> Option<SanType> {
     if let Ok(address) = text.parse() {
         return Some(SanType::IpAddress(address));
@@ -397,7 +407,7 @@ fn server_certificate(
     Ok(signed)
 }
 
-/// A certificate of this host that no authority has signed, and its key.
+/// Generates a self-signed certificate and key for `host`.
 pub fn self_signed(host: &str) -> Result<CertifiedKey, Error> {
     let key = new_key()?;
     let params = CertificateParams::new([host.to_owned()]).map_err(Error::certificate)?;
@@ -407,8 +417,8 @@ pub fn self_signed(host: &str) -> Result<CertifiedKey, Error> {
         .map_err(|e| Error::tls(&e))
 }
 
-/// A new private key, of the curve that tokens are signed with and that every certificate here is
-/// checked for. The library's own default is another one, and has changed before.
+/// Generates a P-256 private key, which token signing and the certificate checks here require. The
+/// curve is explicit because the library's default is different and has changed before.
 pub fn new_key() -> Result<KeyPair, Error> {
     KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(Error::certificate)
 }
@@ -424,12 +434,12 @@ pub fn server_provider() -> Arc<CryptoProvider> {
     Arc::new(provider)
 }
 
-/// A certificate of a user.
+/// A client certificate issued to a user.
 #[derive(Debug)]
 pub struct UserCertificate {
-    /// PEM.
+    /// The certificate, in PEM format.
     pub certificate: String,
-    /// When it ends.
+    /// When the certificate expires.
     pub expires: Timestamp,
 }
 
@@ -437,7 +447,7 @@ pub struct UserCertificate {
 pub struct CertificateRequest {
     /// The private key. It must not leave its owner's machine.
     pub key: String,
-    /// The request.
+    /// The certificate signing request.
     pub text: String,
 }
 
@@ -454,7 +464,7 @@ impl CertificateRequest {
     ///
     /// # Errors
     ///
-    /// When the operating system gives no randomness.
+    /// Fails if the operating system cannot provide randomness.
     pub fn generate() -> Result<Self, Error> {
         let key = new_key()?;
         let request = CertificateParams::default()
@@ -467,26 +477,26 @@ impl CertificateRequest {
     }
 }
 
-/// The SHA-256 of a certificate's public key, in hexadecimal: it stays when the certificate is
-/// signed anew.
+/// Returns the hex-encoded SHA-256 of a certificate's public key, which stays the same when the
+/// certificate is renewed.
 pub fn fingerprint_of(certificate: &CertificateDer<'_>) -> Option<String> {
     let (_, certificate) = x509_parser::parse_x509_certificate(certificate).ok()?;
     Some(fingerprint(certificate.public_key().raw))
 }
 
-/// The hash by which a join token pins a CA. `None` if `certificate` is not PEM.
+/// Returns the hash that a join token uses to pin a CA, or `None` if `certificate` is not PEM.
 pub fn ca_hash(certificate: &str) -> Option<String> {
     let der = CertificateDer::from_pem_slice(certificate.as_bytes()).ok()?;
     Some(fingerprint(&der))
 }
 
-/// The SHA-256 of some bytes, in hexadecimal.
+/// Returns the hex-encoded SHA-256 of `bytes`.
 pub fn fingerprint(bytes: &[u8]) -> String {
     hex::encode(Sha256::digest(bytes))
 }
 
-/// The user that a verified client certificate is about: its common name, in the groups of its
-/// organizations.
+/// Returns the user that a verified client certificate identifies. The common name is the user
+/// name, and the organizations are the groups.
 pub fn user_of(certificate: &CertificateDer<'_>) -> Option<UserInfo> {
     let (_, certificate) = x509_parser::parse_x509_certificate(certificate).ok()?;
     let subject = certificate.subject();
@@ -518,13 +528,13 @@ pub fn name(common: &str, organization: Option<&str>) -> DistinguishedName {
     name
 }
 
-/// A validity of `days` from now.
+/// Returns a validity period that ends `days` days from now.
 fn validity(days: i64) -> (OffsetDateTime, OffsetDateTime) {
     validity_from(OffsetDateTime::now_utc(), days)
 }
 
-/// The validity begins in 1970, because the signer's clock may be ahead and the verifier's behind.
-/// A later beginning protects nothing.
+/// The period starts in 1970, because the signer's clock may be ahead and the verifier's behind. A
+/// later start would add no security.
 fn validity_from(now: OffsetDateTime, days: i64) -> (OffsetDateTime, OffsetDateTime) {
     let earliest = OffsetDateTime::UNIX_EPOCH + time::Duration::seconds(CLOCK_MIN);
     (
@@ -533,7 +543,7 @@ fn validity_from(now: OffsetDateTime, days: i64) -> (OffsetDateTime, OffsetDateT
     )
 }
 
-/// 256 bits of the operating system's randomness, in hexadecimal: bearer tokens.
+/// Generates a bearer token: 256 hex-encoded random bits from the operating system.
 pub fn random_token() -> Result<String, Error> {
     let mut bytes = [0_u8; 32];
     provider()
@@ -551,8 +561,7 @@ mod tests {
 
     use super::*;
 
-    /// Connects a client to a server, and returns the group of their key exchange and the course of
-    /// their handshake.
+    /// Connects a client to a server, and returns the key exchange group and the kind of handshake.
     async fn handshake(
         client: Arc<ClientConfig>,
         name: ServerName<'static>,

@@ -1,7 +1,7 @@
 //! Signing ServiceAccount tokens and checking their signatures: JSON Web Tokens (RFC 7519) with
 //! ES256 (RFC 7518, section 3.4).
 //!
-//! `coracle-apiserver` makes and checks the claims. This module has only the key.
+//! `coracle-apiserver` creates and checks the claims. This module only holds the key.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
@@ -17,16 +17,17 @@ use sha2::{Digest as _, Sha256};
 
 use crate::tls::new_key;
 
-/// The longest accepted token, in bytes. Any client can send one with every request.
+/// The maximum token length, in bytes. It is limited because any client can send a token with every
+/// request.
 const TOKEN_MAX: usize = 16 << 10;
 
-/// The message for a key of another type.
+/// The error message for a key of the wrong type.
 const NOT_OURS: &str = "the key of ServiceAccount tokens is not a P-256 key; no cluster can have run with it, so use a new data directory";
 
-/// The key of a cluster's tokens.
+/// The key that signs a cluster's ServiceAccount tokens.
 pub struct TokenKey {
     pair: EcdsaKeyPair,
-    /// The key's id: `kid`.
+    /// The key ID, sent as `kid`.
     id: String,
     pem: String,
 }
@@ -40,12 +41,12 @@ impl std::fmt::Debug for TokenKey {
 }
 
 impl TokenKey {
-    /// A new private key, PEM (PKCS #8).
+    /// Generates a private key in PEM format (PKCS #8).
     pub(crate) fn generate() -> Result<String, Error> {
         new_key().map(|pair| pair.serialize_pem())
     }
 
-    /// The key of a PEM text.
+    /// Parses a PEM-encoded key.
     pub(crate) fn read(pem: &str) -> Result<Self, Error> {
         let der = KeyPair::from_pem(pem)
             .map_err(Error::certificate)?
@@ -61,12 +62,11 @@ impl TokenKey {
         })
     }
 
-    /// The private key, as [`Self::read`] takes it.
+    /// Returns the private key in the format that [`Self::read`] accepts.
     pub(crate) fn pem(&self) -> &str {
         &self.pem
     }
 
-    /// A signed token with these claims.
     pub(crate) fn sign(&self, claims: &Value) -> Result<String, Error> {
         let header = json!({ "alg": "ES256", "kid": self.id });
         let mut token = format!("{}.{}", part(&header), part(claims));
@@ -79,7 +79,7 @@ impl TokenKey {
         Ok(token)
     }
 
-    /// The claims of a token that this key signed; `None` for any other text.
+    /// Returns the claims of a token that this key signed, or `None` for any other string.
     pub(crate) fn verify(&self, token: &str) -> Option<Value> {
         if token.len() > TOKEN_MAX {
             return None;
@@ -91,12 +91,14 @@ impl TokenKey {
         if header["alg"] != "ES256" || header["kid"] != self.id.as_str() {
             return None;
         }
+        // The algorithm is fixed rather than taken from the header, and the claims are parsed only
+        // after the signature is verified.
         let public = UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, self.pair.public_key());
         public.verify(signed.as_bytes(), &decode(signature)?).ok()?;
         serde_json::from_slice(&decode(claims)?).ok()
     }
 
-    /// The public key, as others need it to check tokens: a JSON Web Key Set (RFC 7517).
+    /// Returns the public key as a JSON Web Key Set (RFC 7517), so that others can verify tokens.
     pub fn public_set(&self) -> Value {
         // An uncompressed point: 4, then the two coordinates.
         let (x, y) = self.pair.public_key().as_ref()[1..].split_at(32);

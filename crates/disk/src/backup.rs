@@ -1,11 +1,12 @@
-//! Backups: one file from which a cluster begins again, on the same machine or a new one.
+//! Backups: a single file from which a cluster can be restored, on the same machine or a new one.
 //!
-//! A file is a readable head (the version, when it was saved, how it is protected) and sealed
-//! pieces, which form sections. The first section holds the cluster's authority and keys, the place
-//! in the log, and the state, which has a checksum of its own. The caller fills the further
-//! sections, which may be larger than memory. Each piece is bound to the head, its number, and what
-//! it ends. So the reader notices every change, gap, cut and mixture. The key of a backup opens the
-//! whole cluster.
+//! A backup consists of a plaintext header (the version, the time of saving and the kind of
+//! protection) and encrypted chunks, which are grouped into sections. The first section holds the
+//! cluster's CA and keys, the log position, and the state, which has its own checksum. The caller
+//! fills the remaining sections, which may be larger than memory. Each chunk is authenticated
+//! together with the header, its sequence number and its end marker, so the reader detects
+//! modified, missing, truncated and foreign chunks. Anyone who can decrypt a backup has full access
+//! to the cluster.
 
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
@@ -21,28 +22,29 @@ use crate::seal::{OpenError, SALT, Sealer, random};
 use crate::{Error, ErrorKind, Remedy, durable};
 
 const MAGIC: &[u8; 8] = b"corback\0";
-/// How much of the contents one piece seals.
+/// The maximum number of plaintext bytes in one chunk.
 const PIECE_BYTES: usize = 1 << 20;
-/// How much longer than that a sealed piece can be.
+/// The maximum number of bytes that encryption adds to a chunk.
 const PIECE_OVERHEAD: usize = 1 << 10;
-/// The longest head: a few short texts.
+/// The size limit of the header, which holds only a few short strings.
 const HEAD_BYTES_MAX: usize = 64 << 10;
-/// The shortest passphrase that is taken, in bytes.
+/// The minimum length of a passphrase, in bytes.
 const PASSPHRASE_MIN: usize = 8;
 
-/// The key or passphrase that opens a backup.
+/// The key or passphrase that decrypts a backup.
 #[derive(Clone)]
 #[non_exhaustive]
 pub enum BackupKey {
-    /// The file of keys to the data of the cluster that was saved, or a copy of it.
+    /// The key file of the cluster that was backed up, or a copy of that file.
     File(PathBuf),
     /// The passphrase that the backup was saved with.
     Passphrase(String),
-    /// The file of keys where it was when the backup was saved: on the same machine it may still be
-    /// there.
+    /// The key file at the path recorded in the backup. This is useful when restoring on the same
+    /// machine.
     Found,
 }
 
+// Written by hand to keep the passphrase out of logs.
 impl std::fmt::Debug for BackupKey {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
@@ -56,55 +58,54 @@ impl std::fmt::Debug for BackupKey {
 /// The part of a backup that is readable without its key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupHead {
-    /// When it was saved.
+    /// When the backup was saved.
     pub saved_at: Timestamp,
     /// The version of Coracle that saved it.
     pub version: String,
-    /// The uid of the namespace `kube-system`, by which clusters are told apart.
+    /// The UID of the `kube-system` namespace, which identifies the cluster.
     pub cluster: String,
     protection: Protection,
-    /// Random: pieces of two backups cannot be mixed.
+    /// A random value that prevents the chunks of two backups from being mixed.
     id: [u8; 16],
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 enum Protection {
-    /// By the keys of a file: where it was.
+    /// Encrypted with the key file that was at this path.
     KeyFile(String),
-    /// By a key that is derived from a passphrase and this salt.
+    /// Encrypted with a key derived from a passphrase and this salt.
     Passphrase([u8; SALT]),
 }
 
-/// The sealed part of a backup.
+/// The first encrypted section of a backup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupContents {
-    /// The index of the last entry that is in the state.
+    /// The index of the last log entry that the state includes.
     pub index: u64,
-    /// That entry's term.
+    /// The term of that entry.
     pub term: u64,
-    /// The files of the data directory by which the cluster proves itself: names and texts.
+    /// The cluster's certificates and private keys, as pairs of file name and contents.
     pub identity: Vec<(String, String)>,
     /// The state, as the store encodes it.
     pub state: Bytes,
 }
 
-/// A running member's identity and keys for its backups.
+/// The identity and keys that a running member needs to write backups.
 #[derive(Clone, Debug)]
 pub struct BackupSource {
-    /// The files by which the cluster proves itself: names and texts.
+    /// The cluster's certificates and private keys, as pairs of file name and contents.
     pub identity: Vec<(String, String)>,
-    /// The keys to the data; none when the cluster is in memory.
+    /// The data encryption keys, or `None` for an in-memory cluster.
     pub sealer: Option<Sealer>,
 }
 
 impl BackupSource {
-    /// Makes the pieces of a backup. It takes the encoded state, its last index and term, the
-    /// cluster's uid, and the time. It is sealed with the passphrase or, without one, with the keys
-    /// to the data.
+    /// Starts a backup of the encoded `state`. The backup is encrypted with `passphrase` if there
+    /// is one, and otherwise with the data encryption keys.
     ///
     /// # Errors
     ///
-    /// When there is neither, or when the passphrase is too short.
+    /// Fails if the passphrase is too short, or if there is neither a passphrase nor a key.
     pub fn save(
         &self,
         state: Bytes,
@@ -156,7 +157,7 @@ impl BackupSource {
     }
 }
 
-/// What ends with a piece.
+/// Marks whether a chunk is the last of its section or of the file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Ends {
     Nothing = 0,
@@ -164,15 +165,16 @@ enum Ends {
     Section = 2,
 }
 
-/// A backup as it is written: the head, then sealed pieces, each with its length and what it ends.
+/// A backup being written: the header, then encrypted chunks, each prefixed with its end marker and
+/// length.
 ///
-/// The iterator gives the pieces that are ready. The caller may then add sections, and must call
+/// The iterator yields the chunks that are ready. The caller may then add sections, and must call
 /// [`Self::finish`].
 #[derive(Debug)]
 pub struct BackupPieces {
     head: Option<Bytes>,
     binding: String,
-    /// The bytes that wait to be sealed, and what their last piece ends.
+    /// The buffered plaintext. The bytes before `sealed_until` have already been encrypted.
     plain: Vec<u8>,
     sealed_until: usize,
     ends: Ends,
@@ -200,7 +202,7 @@ impl BackupPieces {
     ///
     /// # Panics
     ///
-    /// When the iterator has not given all pieces of an ended section.
+    /// Panics if the iterator has not yet yielded all chunks of a finished section.
     pub fn add(&mut self, bytes: &[u8]) {
         assert_eq!(
             self.ends,
@@ -217,7 +219,7 @@ impl BackupPieces {
         self.ends = Ends::Section;
     }
 
-    /// The remaining pieces, with the one that ends the file.
+    /// Returns the remaining chunks, including the one that marks the end of the file.
     pub fn finish(mut self) -> Vec<Bytes> {
         let mut pieces: Vec<Bytes> = self.by_ref().collect();
         self.ends = Ends::File;
@@ -236,6 +238,7 @@ impl Iterator for BackupPieces {
         let rest = &self.plain[self.sealed_until..];
         let (piece, ends) = match self.ends {
             _ if rest.len() > PIECE_BYTES => (&rest[..PIECE_BYTES], Ends::Nothing),
+            // The section is still open, so hold the rest back until its end marker is known.
             Ends::Nothing => return None,
             _ => (rest, std::mem::replace(&mut self.ends, Ends::Nothing)),
         };
@@ -252,10 +255,10 @@ impl Iterator for BackupPieces {
 }
 
 impl BackupHead {
-    /// The layout of backups that this version writes, and the only one that it reads.
+    /// The backup format that this version writes, and the only one that it reads.
     pub const FORMAT: u8 = 3;
 
-    /// The file of keys that the backup is sealed with, where it was; none for a passphrase.
+    /// Returns the original path of the backup's key file, or `None` if it uses a passphrase.
     pub fn key_file(&self) -> Option<&Path> {
         match &self.protection {
             Protection::KeyFile(path) => Some(Path::new(path)),
@@ -263,7 +266,7 @@ impl BackupHead {
         }
     }
 
-    /// The head of a file, its bytes, and the rest of the file.
+    /// Splits a file into its decoded header, the header's raw bytes, and the rest.
     fn decode(file: &[u8]) -> Result<(Self, &[u8], &[u8]), Damage> {
         let bounded = &file[..file.len().min(HEAD_BYTES_MAX)];
         let mut input = bounded
@@ -285,7 +288,7 @@ impl BackupHead {
         Ok((head, bytes, rest))
     }
 
-    /// The keys that the backup was sealed with.
+    /// Loads or derives the keys that the backup was encrypted with.
     fn sealer(&self, key: &BackupKey) -> Result<Sealer, Error> {
         let invalid = |message: String| Err(Error::new(ErrorKind::Invalid, message));
         match (&self.protection, key) {
@@ -314,12 +317,11 @@ impl BackupHead {
     }
 }
 
-/// Writes a backup into a new file, durable; nothing is left of one that could not be written
-/// whole.
+/// Writes a backup durably to a new file. A failed write leaves no partial file behind.
 ///
 /// # Errors
 ///
-/// When the file is there already or cannot be written, or a piece is an error.
+/// Fails if the file already exists or cannot be written, or if `pieces` yields an error.
 pub fn write_backup(
     file: &Path,
     pieces: impl Iterator<Item = io::Result<Bytes>>,
@@ -345,13 +347,13 @@ pub(crate) fn write_backup_on(
     .map_err(failed)
 }
 
-/// The head and the first section of a backup, and the reader of the others. The state has yet to
-/// be decoded.
+/// Returns a backup's header, its first section, and a reader for the other sections. The state is
+/// not decoded.
 ///
 /// # Errors
 ///
-/// When the file is unreadable, no backup, too new, damaged or truncated, or the key does not open
-/// it.
+/// Fails if the file is unreadable, not a backup, too new, damaged or truncated, or if `key` does
+/// not decrypt it.
 pub fn read_backup(
     file: &Path,
     key: &BackupKey,
@@ -371,6 +373,7 @@ pub fn read_backup(
     };
     let (head, head_bytes, rest) = BackupHead::decode(&bytes)
         .map_err(|source| unusable().because(Remedy::OtherBackup.after(source)))?;
+    // The first read may have gone past the header, so put those bytes back in front.
     let rest = Box::new(io::Cursor::new(rest.to_vec()).chain(opened));
     let mut sections = BackupSections::new(head_bytes, rest, head.sealer(key)?);
     let contents = sections
@@ -394,16 +397,16 @@ enum Unreadable {
     Longer(u64),
 }
 
-/// Reads the sections of a backup. As a [`Read`] it ends with the current section, and gives only
-/// verified bytes.
+/// Reads the sections of a backup. The [`Read`] implementation returns only authenticated bytes,
+/// and reports EOF at the end of the current section.
 ///
-/// After one failure every read fails, so a caller that goes on cannot miss the damage.
+/// After one failure every read fails, so a caller that continues cannot miss the damage.
 pub struct BackupSections {
     file: Box<dyn Read + Send>,
     binding: String,
     sealer: Sealer,
     number: u64,
-    /// The unread bytes of the last piece, and what it ends.
+    /// The unread bytes of the current chunk.
     plain: Bytes,
     ends: Ends,
     failure: Option<String>,
@@ -441,12 +444,12 @@ impl BackupSections {
         Ok(wire::decode(&plain)?)
     }
 
-    /// Skips the rest of the current section. Returns whether another follows; if not, the whole
-    /// file is verified.
+    /// Skips the rest of the current section and returns whether another follows. If none does, the
+    /// whole file has been verified.
     ///
     /// # Errors
     ///
-    /// When the file is unreadable, damaged or truncated.
+    /// Fails if the file is unreadable, damaged or truncated.
     pub fn next_section(&mut self) -> io::Result<bool> {
         io::copy(self, &mut io::sink())?;
         if self.ends == Ends::Section {
@@ -474,6 +477,7 @@ impl BackupSections {
         self.file.read_exact(&mut frame).map_err(failed)?;
         let [flag, length @ ..] = frame;
         let length = u32::from_be_bytes(length) as usize;
+        // The length is not authenticated yet, so check it before allocating.
         if length > PIECE_BYTES + PIECE_OVERHEAD {
             return Err(
                 Damage::from(format!("piece {number} has the invalid length {length}")).into(),
@@ -512,7 +516,7 @@ impl Read for BackupSections {
     }
 }
 
-/// The value that binds pieces to their head.
+/// Returns the digest that ties chunks to their header.
 fn binding(head: &[u8]) -> String {
     hex::encode(Sha256::digest(head))
 }

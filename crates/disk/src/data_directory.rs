@@ -1,7 +1,8 @@
-//! A cluster's data directory, and the file of keys without which nothing in it can be read.
+//! A cluster's data directory and the key file that decrypts it.
 //!
-//! The file of keys lies elsewhere where the program has a place for it; the directory names it. A
-//! copy of the directory alone, from a backup or a stolen disk, is unreadable.
+//! If the caller provides a key directory, the key file lives there and the data directory only
+//! records its path. A copy of the data directory alone, from a backup or a stolen disk, is then
+//! unreadable.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -23,49 +24,49 @@ pub(crate) use whole::delete_data_on;
 pub(crate) use whole::rotate_keys_on;
 pub use whole::{check_vacant, create_whole, delete_data, lock_members, rotate_keys};
 
-/// The file that says where the keys are.
+/// The file that records the path of the key file.
 const POINTER: &str = "key-file";
-/// The keys' file where there is no other place for it.
+/// The name of the key file when it is stored inside the data directory.
 const BESIDE: &str = "data.key";
-/// A file that every directory of a cluster has.
+/// The file whose presence marks a directory as a cluster's data directory.
 pub const MARK: &str = "ca.key";
 
-/// The log's file.
 const LOG: &str = "raft.log";
-/// How many random bytes the name of a key file has.
+/// The number of random bytes in the name of a key file.
 const KEY_NAME_BYTES: usize = 8;
 
 /// Whether a data directory is new, or has held a cluster before.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Life {
-    /// It gets its keys in this start, or did not get so far in the one before.
+    /// The cluster's keys do not exist yet. This is the first start, or an earlier one was
+    /// interrupted.
     New,
-    /// It has them.
+    /// The cluster's keys exist.
     Known,
 }
 
-/// A data directory that can be read.
+/// An open data directory and its encryption keys.
 #[derive(Clone, Debug)]
 pub struct DataDirectory {
     files: Arc<dyn Files>,
     path: PathBuf,
     sealer: Sealer,
-    /// Whether it is the part of one of several members in a data directory.
+    /// Whether this is one member's subdirectory of a data directory that several members share.
     is_shared: bool,
 }
 
 impl DataDirectory {
-    /// The directory, made when it is not there. The keys of a new one are put into
-    /// `key_directory`, or beside the data.
+    /// Opens the directory, creating it if necessary. The key file of a new directory is stored in
+    /// `key_directory`, or next to the data if that is `None`.
     ///
     /// # Errors
     ///
-    /// When the directory or its keys cannot be read or made.
+    /// Fails if the directory or its keys cannot be read or created.
     pub fn open(path: &Path, key_directory: Option<&Path>) -> Result<Self, Error> {
         Self::open_on(machine(), path, key_directory)
     }
 
-    /// The directory on a file system.
+    /// Like [`Self::open`], but on the given file system.
     pub(crate) fn open_on(
         files: Arc<dyn Files>,
         path: &Path,
@@ -93,9 +94,10 @@ impl DataDirectory {
                 path.join(file)
             }
         };
+        // Only a new directory may generate keys. New keys could not decrypt existing data.
         let sealer = Sealer::open_file(&*files, &key_file, is_new)?;
-        // A killed process may have left names that exist but are not durable. This process's
-        // writes rely on them.
+        // A killed process may have left directory entries that are not durable yet. Sync them,
+        // because this process's writes depend on them.
         for folder in [path, folder_of(&key_file)] {
             files
                 .sync_folder(folder)
@@ -106,7 +108,8 @@ impl DataDirectory {
             .skip(1)
             .filter(|above| !above.as_os_str().is_empty())
         {
-            // Not every file system can, and the folder may have been there for years.
+            // Best effort: not every file system supports this, and the ancestor has probably been
+            // durable for a long time.
             let _ = files.sync_folder(above);
         }
         Ok(Self {
@@ -117,7 +120,7 @@ impl DataDirectory {
         })
     }
 
-    /// A folder of it, with the same keys.
+    /// Returns a subdirectory that uses the same keys.
     #[must_use]
     pub fn folder(&self, name: &str) -> Self {
         Self {
@@ -126,7 +129,8 @@ impl DataDirectory {
         }
     }
 
-    /// A member's part of the directory: all of it, or a subfolder if several members share it.
+    /// Returns a member's part of the directory: all of it, or a subdirectory if several members
+    /// share it.
     #[must_use]
     pub fn of_member(&self, id: MemberId, members: u64) -> Self {
         if members == 1 {
@@ -138,7 +142,7 @@ impl DataDirectory {
         }
     }
 
-    /// What to do when its member's log or snapshot is damaged or missing.
+    /// Returns the advice to give when the member's log or snapshot is damaged or missing.
     pub fn remedy_for_log(&self) -> Remedy {
         if self.is_shared {
             Remedy::Recover
@@ -147,7 +151,6 @@ impl DataDirectory {
         }
     }
 
-    /// Whether the directory is new, or has held a cluster before.
     pub fn life(&self) -> Life {
         if self.files.is_there(&self.path.join(MARK)) {
             Life::Known
@@ -156,33 +159,28 @@ impl DataDirectory {
         }
     }
 
-    /// The directory's path.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// The file of its member's log.
     pub fn log_path(&self) -> PathBuf {
         self.path.join(LOG)
     }
 
-    /// The file of a snapshot of its member.
     pub fn snapshot_path(&self, index: u64) -> PathBuf {
         self.path.join(snapshot_file(index))
     }
 
-    /// The file system that it is on.
     pub(crate) fn files(&self) -> &Arc<dyn Files> {
         &self.files
     }
 
-    /// The keys.
     pub fn sealer(&self) -> &Sealer {
         &self.sealer
     }
 
-    /// A file of the directory, opened; `None` when there is none. It was sealed for its place in
-    /// the directory.
+    /// Reads and decrypts a file, or returns `None` if it does not exist. Decryption fails if the
+    /// file was written under another name.
     pub fn read(&self, file: &str) -> Result<Option<Vec<u8>>, Error> {
         let path = self.path.join(file);
         let found = files::read(&*self.files, &path)
@@ -198,7 +196,7 @@ impl DataDirectory {
         self.sealer.open(file, &sealed).map(Some).map_err(cannot)
     }
 
-    /// Replaces a file of the directory as a whole, sealed and durable.
+    /// Encrypts `plain` and replaces a file with it, atomically and durably.
     pub fn write(&self, file: &str, plain: &[u8]) -> std::io::Result<()> {
         durable::replace(
             &*self.files,
@@ -207,15 +205,15 @@ impl DataDirectory {
         )
     }
 
-    /// Replaces a file that holds nothing secret, as a whole and durable.
+    /// Replaces a file atomically and durably, without encryption. The file must hold no secrets.
     pub fn write_plain(&self, file: &str, text: &[u8]) -> Result<(), Error> {
         let path = self.path.join(file);
         durable::replace(&*self.files, &path, text)
             .map_err(|source| Error::file("write", &path, source))
     }
 
-    /// The text of a sealed file that every cluster has. A new directory creates the file, and in
-    /// any other its absence is an error.
+    /// Reads an encrypted text file that every cluster has. In a new directory, `make` generates
+    /// the file. In any other, a missing file is an error.
     pub fn kept_from_birth<E: From<Error>>(
         &self,
         file: &str,
@@ -234,7 +232,7 @@ impl DataDirectory {
         })
     }
 
-    /// The text of a sealed file; made when there is none.
+    /// Reads an encrypted text file, generating it with `make` if it does not exist.
     pub fn kept<E: From<Error>>(
         &self,
         file: &str,
@@ -260,7 +258,7 @@ impl DataDirectory {
     }
 }
 
-/// The file that holds the keys of a data directory, if the directory says so.
+/// Returns the path of a data directory's key file, if the directory records one.
 fn key_file(files: &dyn Files, directory: &Path) -> Result<Option<PathBuf>, Error> {
     let pointer = directory.join(POINTER);
     let found =
@@ -268,12 +266,12 @@ fn key_file(files: &dyn Files, directory: &Path) -> Result<Option<PathBuf>, Erro
     Ok(found.map(|text| directory.join(String::from_utf8_lossy(&text).trim())))
 }
 
-/// Whether a folder has the log of a member.
+/// Returns whether a directory contains a member's log.
 pub fn has_log(folder: &Path) -> bool {
     machine().is_there(&folder.join(LOG))
 }
 
-/// A name that no other key file has.
+/// Generates a unique name for a key file.
 fn random_name() -> Result<String, Error> {
     let mut bytes = [0; KEY_NAME_BYTES];
     random(&mut bytes)?;

@@ -1,31 +1,31 @@
-//! The one way to replace a file durably: write it under a temporary name, sync it, rename it, and
-//! sync its folder.
+//! Durable file replacement: write under a temporary name, sync the file, rename it, and sync its
+//! directory.
 //!
-//! After a power cut a reader finds the old file or the new one, each whole. A path has one writer
-//! at a time.
+//! After a power failure, a reader finds either the complete old file or the complete new one. Each
+//! path must have only one writer at a time.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use crate::files::{Access, File, Files, Machine, create, folder_of, make_folders};
 
-/// Replaces a file, or creates it with its folders. Only this user may read it. It is durable when
-/// the call returns.
+/// Replaces a file, or creates it along with its parent directories. Only the current user may read
+/// the file. It is durable when the call returns.
 ///
 /// # Errors
 ///
-/// When the disk fails or is full. The path then has the old file or the new one.
+/// Fails if the disk is faulty or full. The path then holds either the old file or the new one.
 pub fn write_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
     replace(&Machine, path, bytes)
 }
 
-/// [`write_file`] on a file system.
+/// Like [`write_file`], but on the given file system.
 pub(crate) fn replace(files: &dyn Files, path: &Path, bytes: &[u8]) -> io::Result<()> {
     make_folders(files, folder_of(path))?;
     replace_with(files, path, |file| file.write_all(bytes))
 }
 
-/// Replaces a file with the output of `write`. Its folder must exist.
+/// Replaces a file with the output of `write`. The parent directory must exist.
 pub(crate) fn replace_with(
     files: &dyn Files,
     path: &Path,
@@ -48,11 +48,12 @@ pub struct NewFile {
 }
 
 impl NewFile {
-    /// Begins an empty file that only this user may read. Creates its folders.
+    /// Starts an empty file that only the current user may read, and creates its parent
+    /// directories.
     ///
     /// # Errors
     ///
-    /// When the folder cannot be written.
+    /// Fails if the directory cannot be written.
     pub fn begin(path: &Path) -> io::Result<Self> {
         make_folders(&Machine, folder_of(path))?;
         let name = Unfinished::of(&Machine, path);
@@ -62,27 +63,27 @@ impl NewFile {
         })
     }
 
-    /// The open file, under its temporary name.
+    /// Returns the open file, which still has its temporary name.
     pub fn file(&mut self) -> &mut fs::File {
         &mut self.file
     }
 
-    /// Gives the file its name, durably.
+    /// Syncs the file and renames it to its final path.
     ///
     /// # Errors
     ///
-    /// When the disk fails or is full. The path then has the old file or the new one.
+    /// Fails if the disk is faulty or full. The path then holds either the old file or the new one.
     pub fn finish(mut self) -> io::Result<()> {
         self.name.finish(&mut self.file)
     }
 }
 
-/// Moves a finished file or folder to another path of the same file system, durably and with all
-/// its contents.
+/// Durably moves a finished file or directory, with all its contents, to another path on the same
+/// file system.
 ///
 /// # Errors
 ///
-/// When the disk fails or is full, or `to` is a folder with contents.
+/// Fails if the disk is faulty or full, or if `to` is a non-empty directory.
 pub fn move_into_place(from: &Path, to: &Path) -> io::Result<()> {
     make_folders(&Machine, folder_of(to))?;
     if from.is_dir() {
@@ -97,15 +98,15 @@ pub fn move_into_place(from: &Path, to: &Path) -> io::Result<()> {
     )
 }
 
-/// Removes a file, so that a power cut brings back neither it nor anything else that was removed
-/// from its directory.
+/// Removes a file and syncs its directory, so that a power failure cannot undo this or any earlier
+/// removal from that directory.
 ///
-/// A missing file is no error. The call still syncs the directory, because an earlier process may
-/// have been killed before its sync.
+/// A missing file is not an error. The call still syncs the directory, because an earlier process
+/// may have been killed before its sync.
 ///
 /// # Errors
 ///
-/// When the disk fails, or this user may not remove the file.
+/// Fails if the disk is faulty, or if the current user may not remove the file.
 pub fn remove_durably(path: &Path) -> io::Result<()> {
     let ignore_missing = |result: io::Result<()>| match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -121,7 +122,7 @@ pub(crate) fn temporary(path: &Path) -> PathBuf {
     path.with_added_extension("coracle-unfinished")
 }
 
-/// The two names of a new file.
+/// A guard that deletes the temporary file unless it has been renamed to its final path.
 #[derive(Debug)]
 struct Unfinished<'a> {
     files: &'a dyn Files,
@@ -150,8 +151,8 @@ impl<'a> Unfinished<'a> {
 impl Drop for Unfinished<'_> {
     fn drop(&mut self) {
         if !self.is_finished {
-            // The leftover would keep a full disk full. The caller reports the failure that left
-            // it.
+            // The leftover would keep a full disk full. A failure here is ignored, because the
+            // caller reports the original error.
             let _ = self.files.remove(&self.temporary);
         }
     }
@@ -163,6 +164,7 @@ fn sync_and_rename(
     from: &Path,
     to: &Path,
 ) -> io::Result<()> {
+    // Sync first. Otherwise a power failure could persist the rename but not the contents.
     file.sync()?;
     rename(files, from, to)
 }

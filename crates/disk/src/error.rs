@@ -1,9 +1,9 @@
-//! The errors of a member's files.
+//! Errors from reading and writing a member's files.
 
 use std::path::Path;
 use std::{fmt, io};
 
-/// An error of the disk or of its data: one readable line, and a kind to match on.
+/// A disk or data error, with a one-line message and a kind to match on.
 #[derive(Debug)]
 pub struct Error {
     kind: ErrorKind,
@@ -19,11 +19,11 @@ type Source = Box<dyn std::error::Error + Send + Sync>;
 pub enum ErrorKind {
     /// A file cannot be read or written, or another process uses it.
     Unusable,
-    /// A file is damaged, missing, or of another version.
+    /// A file is damaged, missing, or was written by another version.
     Corrupt,
-    /// An argument does not make sense.
+    /// An argument is invalid.
     Invalid,
-    /// The operating system gives no randomness, so that no key can be made.
+    /// The operating system's random number generator failed, so no key can be generated.
     Randomness,
 }
 
@@ -44,7 +44,7 @@ impl Error {
         self
     }
 
-    /// Adds a remedy to an error about damage, after its cause. Other errors have their own advice.
+    /// Appends a remedy to the cause of a `Corrupt` error. Other errors carry their own advice.
     pub(crate) fn advise(mut self, remedy: Remedy) -> Self {
         if self.kind == ErrorKind::Corrupt {
             self.source = Some(Box::new(Advice {
@@ -63,12 +63,11 @@ impl Error {
         .because(Advised(source))
     }
 
-    /// The error's category.
     pub fn kind(&self) -> ErrorKind {
         self.kind
     }
 
-    /// The kind, the message and the cause, from which the driver builds its own error.
+    /// Returns the kind, the message and the cause, from which the driver builds its own error.
     pub fn into_parts(self) -> (ErrorKind, String, Option<Source>) {
         (self.kind, self.message, self.source)
     }
@@ -86,11 +85,11 @@ impl std::error::Error for Error {
     }
 }
 
-/// A file error with advice for the machine's owner.
+/// An I/O error that is displayed with advice for the operator.
 #[derive(Debug)]
 pub(crate) struct Advised(pub(crate) io::Error);
 
-/// The number of an error of the device itself, on every Unix.
+/// The `errno` of a device I/O error, which is the same on every Unix.
 const EIO: i32 = 5;
 
 impl fmt::Display for Advised {
@@ -111,24 +110,24 @@ impl fmt::Display for Advised {
 
 impl std::error::Error for Advised {}
 
-/// What the owner of a damaged file can do.
+/// Advice for the operator on how to deal with a damaged file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Remedy {
-    /// For a file that does not change, such as a key.
+    /// Restore the file from a copy. This suits files that never change, such as keys.
     PutBack,
-    /// For the log and its snapshot. An old copy of these would take back the member's votes and
-    /// acknowledgements.
+    /// Replace the member. Restoring an old copy of its log or snapshot would retract its votes and
+    /// acknowledgments.
     Replace,
-    /// The same for a member that shares its data directory with the others.
+    /// Recover from the other members' logs. This applies when members share a data directory.
     Recover,
-    /// For a file in another format.
+    /// Use the version of Coracle that wrote the file.
     OtherVersion,
-    /// For a backup.
+    /// Check the key and the version, or use another backup.
     OtherBackup,
 }
 
 impl Remedy {
-    /// The cause of an error with this remedy after it, as one line.
+    /// Returns an error that displays `cause` followed by this remedy, on one line.
     pub fn after(self, cause: impl Into<Source>) -> impl std::error::Error + Send + Sync + 'static {
         Advice {
             cause: Some(cause.into()),

@@ -1,7 +1,8 @@
-//! The log, its snapshots and the directory around them on a disk that fails: acknowledged writes
-//! survive, and the member starts.
+//! Fault injection tests for the log, its snapshots and the data directory. They check that
+//! acknowledged writes survive and that the member can restart.
 //!
-//! A test draws everything from its seed. `CORACLE_DISK_SEEDS` says how many seeds each test tries.
+//! Each test derives all randomness from its seed. `CORACLE_DISK_SEEDS` sets the number of seeds
+//! per test.
 
 mod bytes;
 mod directory;
@@ -13,7 +14,7 @@ mod power;
 pub(crate) use forgetful::{Fault, Forgetful};
 pub(crate) use member::{HOME, ID, KEYS};
 
-/// The seeds that a test tries: `default`, or as many as the environment asks for.
+/// Returns the seeds to try. `CORACLE_DISK_SEEDS` overrides the default count.
 fn seeds(default: u64) -> std::ops::Range<u64> {
     let asked = std::env::var("CORACLE_DISK_SEEDS").ok();
     0..asked.map_or(default, |seeds| {

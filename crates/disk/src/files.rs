@@ -1,7 +1,7 @@
-//! The file system interface of this crate. Tests implement it with the losses of a real disk.
+//! This crate's file system abstraction. Tests implement it with a disk that loses data.
 //!
-//! A name is durable after [`Files::sync_folder`], the bytes of a file after [`File::sync`]: POSIX
-//! promises no more.
+//! A directory entry is durable after [`Files::sync_folder`], and a file's contents are durable
+//! after [`File::sync`]. POSIX guarantees nothing more.
 
 use std::fmt::Debug;
 use std::fs::{self, OpenOptions, TryLockError};
@@ -19,56 +19,52 @@ pub(crate) const UNFINISHED: &str = "unfinished";
 /// How a file is opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Access {
-    /// To be read.
     Read,
-    /// To be changed; it must be there.
+    /// Opens an existing file for writing.
     Change,
-    /// To be written from its first byte on, for this user only. Earlier contents are lost.
+    /// Creates an empty file that only the current user may access, replacing any existing one.
     New,
 }
 
 /// A file system.
 pub(crate) trait Files: Debug + Send + Sync {
-    /// Opens a file.
     fn open(&self, path: &Path, access: Access) -> io::Result<Box<dyn File>>;
-    /// Locks a file, and creates it if it is missing. `None` if another process holds the lock.
+    /// Locks a file, creating it if necessary. Returns `None` if another process holds the lock.
     fn lock(&self, path: &Path) -> io::Result<Option<Lock>>;
-    /// Whether a file or folder is there.
+    /// Returns whether a file or directory exists.
     fn is_there(&self, path: &Path) -> bool;
-    /// The names in a folder.
+    /// Lists the names in a directory.
     fn list(&self, folder: &Path) -> io::Result<Vec<String>>;
-    /// Makes a folder that only this user may enter.
+    /// Creates a directory that only the current user may access.
     fn make_folder(&self, path: &Path) -> io::Result<()>;
-    /// Gives a file or folder another name, in the place of a file that has it.
+    /// Renames a file or directory, replacing any file at `to`.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
-    /// Removes a file, or a folder with everything in it.
+    /// Removes a file, or a directory with all its contents.
     fn remove(&self, path: &Path) -> io::Result<()>;
-    /// Makes durable which names a folder has.
+    /// Makes a directory's entries durable.
     fn sync_folder(&self, folder: &Path) -> io::Result<()>;
 }
 
 /// An open file.
 pub(crate) trait File: Read + Write + Seek + Debug + Send {
-    /// How many bytes it has.
     fn length(&self) -> io::Result<u64>;
-    /// Cuts it off, or makes it longer by zeros.
+    /// Truncates the file, or extends it with zeros.
     fn set_length(&mut self, length: u64) -> io::Result<()>;
-    /// Reserves disk space for a range, so that writing it succeeds on a full disk. A shorter file
-    /// grows by zeros. After an error a part of the range may be reserved.
+    /// Reserves disk space for a range, so that writing to it succeeds even on a full disk. A
+    /// shorter file is extended with zeros. After an error, part of the range may be reserved.
     fn allocate(&mut self, offset: u64, length: u64) -> io::Result<()>;
     /// Makes the written bytes and the length durable. After an error both are unknown. Another
     /// call may then succeed without writing, because the kernel drops failed writes.
     fn sync(&mut self) -> io::Result<()>;
 }
 
-/// Lives for as long as this process has a file to itself.
+/// A guard that holds an exclusive file lock until it is dropped.
 pub(crate) type Lock = Box<dyn Debug + Send + Sync>;
 
-/// The file system of this machine.
+/// The real file system.
 #[derive(Debug)]
 pub(crate) struct Machine;
 
-/// The file system of this machine, to be shared.
 pub(crate) fn machine() -> Arc<dyn Files> {
     Arc::new(Machine)
 }
@@ -98,7 +94,7 @@ impl Files for Machine {
     }
 
     fn list(&self, folder: &Path) -> io::Result<Vec<String>> {
-        // No file of ours has a name that is no text.
+        // Skip names that are not UTF-8. Coracle never creates such files.
         let names = fs::read_dir(folder)?.map(|entry| Ok(entry?.file_name().into_string().ok()));
         names.filter_map(io::Result::transpose).collect()
     }
@@ -141,6 +137,7 @@ impl File for fs::File {
             Err(rustix::io::Errno::OPNOTSUPP) => {}
             allocated => return Ok(allocated?),
         }
+        // Without `fallocate`, reserve the space by writing zeros.
         let end = self.seek(io::SeekFrom::End(0))?;
         io::copy(
             &mut io::repeat(0).take((offset + length).saturating_sub(end)),
@@ -154,7 +151,7 @@ impl File for fs::File {
     }
 }
 
-/// Whether an error means that the disk, or this user's share of it, is full.
+/// Returns whether an error means that the disk or the user's quota is full.
 pub(crate) fn is_full(error: &io::Error) -> bool {
     matches!(
         error.kind(),
@@ -162,8 +159,8 @@ pub(crate) fn is_full(error: &io::Error) -> bool {
     )
 }
 
-/// Creates an empty file for this user only. An existing one may be another user's link, so it is
-/// removed and never opened.
+/// Creates an empty file that only the current user may access. An existing file is removed rather
+/// than opened, because it could be a link planted by another user.
 pub(crate) fn create(path: &Path) -> io::Result<fs::File> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
@@ -171,7 +168,7 @@ pub(crate) fn create(path: &Path) -> io::Result<fs::File> {
     }
 }
 
-/// Everything in a file; `None` when it is not there.
+/// Reads a whole file, or returns `None` if it does not exist.
 pub(crate) fn read(files: &dyn Files, path: &Path) -> io::Result<Option<Vec<u8>>> {
     let mut file = match files.open(path, Access::Read) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
@@ -182,7 +179,7 @@ pub(crate) fn read(files: &dyn Files, path: &Path) -> io::Result<Option<Vec<u8>>
     Ok(Some(bytes))
 }
 
-/// Makes a folder and those that it is in, as far as they are missing, durable.
+/// Durably creates a directory and any missing parents.
 pub(crate) fn make_folders(files: &dyn Files, path: &Path) -> io::Result<()> {
     if path.as_os_str().is_empty() || files.is_there(path) {
         return Ok(());
@@ -196,7 +193,7 @@ pub(crate) fn make_folders(files: &dyn Files, path: &Path) -> io::Result<()> {
     files.sync_folder(above)
 }
 
-/// The folder that a path is in.
+/// Returns the parent directory, which is `.` for a bare file name.
 pub(crate) fn folder_of(path: &Path) -> &Path {
     match path.parent() {
         Some(folder) if !folder.as_os_str().is_empty() => folder,

@@ -1,27 +1,27 @@
-//! Files of a node's state: private folders, and files that need not survive a power cut.
-//! [`crate::write_file`] writes the lasting ones.
+//! Helpers for a node's state: private directories, and files that need not survive a power
+//! failure. For durable files, use [`crate::write_file`].
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::{fs, io};
 
-/// Tells files apart that this process writes at the same time.
+/// A counter that gives concurrent writes in this process distinct temporary names.
 static NEXT: AtomicU64 = AtomicU64::new(0);
 
-/// The beginning of the names of unfinished files.
+/// The name prefix of temporary files.
 const UNFINISHED: &str = ".unfinished-";
 
-/// The length of a folder's path in a tree, beyond which removal moves the folder to the top. It
-/// allows 128 levels at most.
+/// The relative path length beyond which removal moves a directory to the top of its tree. This
+/// limits the depth to 128 levels.
 const NESTED_BYTES_MAX: usize = 256;
 
-/// Writes a file beside its place with these permissions and moves it to its place. A loss of power
-/// soon after may leave a part of the file. So this is for files that the node writes again when it
-/// starts.
+/// Writes a temporary file with the permissions `mode` and renames it to `path`. Nothing is synced,
+/// so a power failure may leave a partial file. Use this only for files that the node rewrites at
+/// startup.
 ///
 /// # Errors
 ///
-/// When the disk fails. The old file is there then, or none.
+/// Fails on an I/O error. The old file, if any, is then unchanged.
 pub fn replace(path: &Path, contents: &[u8], mode: u32) -> io::Result<()> {
     let folder = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
     let number = NEXT.fetch_add(1, Ordering::Relaxed);
@@ -46,21 +46,21 @@ fn set_mode(_path: &Path, _mode: u32) -> io::Result<()> {
     Ok(())
 }
 
-/// Creates a folder that only this user may enter, and its parents.
+/// Creates a directory that only the current user may access, along with its parents.
 ///
 /// # Errors
 ///
-/// When the disk fails, or a file has the name.
+/// Fails on an I/O error, or if a file already has that name.
 pub fn create_private_dir(path: &Path) -> io::Result<()> {
     fs::create_dir_all(path)?;
     coracle_os::private::restrict_dir(path)
 }
 
-/// Removes a folder with everything in it. A missing folder is no error.
+/// Removes a directory with all its contents. A missing directory is not an error.
 ///
 /// # Errors
 ///
-/// When the disk fails.
+/// Fails on an I/O error.
 pub fn remove_dir(path: &Path) -> io::Result<()> {
     match flatten(path).and_then(|()| fs::remove_dir_all(path)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -68,10 +68,11 @@ pub fn remove_dir(path: &Path) -> io::Result<()> {
     }
 }
 
-/// Moves deep folders to the top of a tree. A guest may nest folders without end, and recursive
-/// removal takes stack for each level.
+/// Moves deeply nested directories to the top of a tree. A guest can nest directories arbitrarily
+/// deep, and recursive removal uses stack space for each level.
 ///
-/// It goes by paths and follows no link, so the guests that wrote the tree must have ended.
+/// This works on paths and does not follow symlinks. The guests that wrote the tree must have
+/// exited, so that nothing changes during the walk.
 fn flatten(top: &Path) -> io::Result<()> {
     if !fs::symlink_metadata(top)?.is_dir() {
         return Ok(());

@@ -1,8 +1,8 @@
-//! A member's data on disk: its log, its snapshots, the keys that seal them, and backups.
+//! A member's data on disk: its log, its snapshots, the keys that encrypt them, and backups.
 //!
-//! This crate writes files and makes them durable. It treats Raft's entries and states as opaque
-//! bytes, and reports durability through the driver's callback. The other crates write their
-//! lasting files through it, too ([`write_file`]).
+//! This crate writes files and makes them durable. It treats Raft entries and snapshots as opaque
+//! bytes, and reports durability through the driver's callback. Other crates also use it to write
+//! durable files ([`write_file`]).
 
 mod backup;
 mod data_directory;

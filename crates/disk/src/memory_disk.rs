@@ -1,5 +1,5 @@
-//! The log and last snapshot of an in-memory cluster's member. They survive the member's restarts,
-//! but not the process.
+//! The log and latest snapshot of a member of an in-memory cluster. They survive a restart of the
+//! member, but not of the process.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
@@ -19,13 +19,12 @@ pub struct MemoryDisk {
 struct Kept {
     written: bool,
     log: coracle_raft::Restored,
-    /// Snapshots by the index of the last entry in them: the one that the log names, and later ones
-    /// until one of them is named.
+    /// Snapshots by last included index: the one that the log references, and any newer ones.
     snapshots: BTreeMap<u64, Bytes>,
 }
 
 impl MemoryDisk {
-    /// Writes a batch, durable at once.
+    /// Writes a batch, which counts as durable immediately.
     pub fn write(&self, batch: WalBatch) {
         let mut kept = self.lock();
         kept.written = true;
@@ -34,17 +33,17 @@ impl MemoryDisk {
         kept.snapshots.retain(|index, _| *index >= named);
     }
 
-    /// Keeps a snapshot, which counts when the log names it.
+    /// Stores a snapshot. It takes effect once the log references it.
     pub fn save(&self, index: u64, state: Bytes) {
         self.lock().snapshots.insert(index, state);
     }
 
-    /// The snapshot of this index, if it is still kept.
+    /// Returns the snapshot at `index`, unless a newer one has replaced it.
     pub fn snapshot(&self, index: u64) -> Option<Bytes> {
         self.lock().snapshots.get(&index).cloned()
     }
 
-    /// The state for a restart; `None` for one that never wrote anything.
+    /// Returns the state to restart from, or `None` if nothing was ever written.
     pub fn found(&self) -> Option<Found> {
         let kept = self.lock();
         if !kept.written {

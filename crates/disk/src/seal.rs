@@ -1,9 +1,10 @@
-//! Sealing of the data on disk: the log, snapshots, checkpoints and private keys are unreadable
-//! without a file of keys.
+//! Encryption at rest. The log, snapshots, checkpoints and private keys are unreadable without the
+//! key file.
 //!
-//! Each text is sealed with AES-256-GCM under its own key, derived from the file's key and a random
-//! salt. So random nonces are safe for any number of records. No nonce derives from a log position,
-//! which may be written twice. Each text is bound to its purpose, so none can stand in for another.
+//! Each message is encrypted with AES-256-GCM under its own key, derived from the master key and a
+//! random salt. This makes random nonces safe for any number of records. Nonces are never derived
+//! from a log position, because a position may be written twice. Each message is authenticated
+//! together with its purpose, so one cannot be substituted for another.
 
 use std::fmt;
 use std::num::NonZeroU32;
@@ -17,22 +18,22 @@ use sha2::{Digest as _, Sha256};
 use crate::files::{self, Files};
 use crate::{Error, ErrorKind, Remedy, durable};
 
-/// The layout of a sealed text; a newer one is refused.
+/// The format version of a ciphertext. Newer versions are rejected.
 const FORMAT: u8 = 1;
 pub(crate) const SALT: usize = 16;
 const ID: usize = 4;
 const HEAD: usize = 1 + ID + SALT + NONCE_LEN;
-/// How often a passphrase is hashed (OWASP's number for PBKDF2 with SHA-256): a guess takes a tenth
-/// of a second.
+/// The number of iterations that OWASP recommends for PBKDF2 with SHA-256. One guess takes about a
+/// tenth of a second.
 const PASSPHRASE_ROUNDS: NonZeroU32 = NonZeroU32::new(600_000).expect("it is not zero");
-/// The heading of a key file.
+/// The comment at the top of a key file.
 const HEADING: &str = "# The key to a Coracle cluster's data, newest first. Without this file the data cannot be read: keep a copy elsewhere.\n";
 
-/// The keys to a data directory.
+/// The encryption keys of a data directory.
 #[derive(Clone)]
 pub struct Sealer {
     path: PathBuf,
-    /// The first one seals; all of them open.
+    /// The first key encrypts, and any of them can decrypt.
     keys: Vec<Key>,
 }
 
@@ -42,20 +43,19 @@ struct Key {
     bytes: [u8; 32],
 }
 
-/// Why a sealed text cannot be opened.
+/// The reason why decryption failed.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum OpenError {
-    /// The bytes were changed, or are not a sealed text.
+    /// The bytes were modified, or are not a ciphertext for this purpose.
     #[error("it is damaged, or was not sealed for this place")]
     Damaged,
-    /// It was sealed by a later version.
     #[error("it was sealed by a newer version of Coracle (format {0})")]
     Newer(u8),
-    /// It was sealed with a key that is not in the file.
     #[error("it is sealed with a key that is not in the key file")]
     UnknownKey,
 }
 
+// Written by hand to keep the keys out of logs.
 impl fmt::Debug for Sealer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Sealer")
@@ -66,8 +66,8 @@ impl fmt::Debug for Sealer {
 }
 
 impl Sealer {
-    /// The keys of a file; where `create` allows it a file that is not there is made, with a new
-    /// key.
+    /// Loads the keys from a file. If the file is missing and `create` is set, generates a key and
+    /// writes the file.
     pub(crate) fn open_file(files: &dyn Files, path: &Path, create: bool) -> Result<Self, Error> {
         let found = files::read(files, path).map_err(|source| Error::file("read", path, source))?;
         let Some(bytes) = found else {
@@ -104,7 +104,7 @@ impl Sealer {
         }
     }
 
-    /// The key that a passphrase stands for; it is in no file.
+    /// Derives a key from a passphrase. The key is not stored in any file.
     pub(crate) fn of_passphrase(passphrase: &str, salt: &[u8; SALT]) -> Self {
         let mut bytes = [0; 32];
         pbkdf2::derive(
@@ -120,14 +120,15 @@ impl Sealer {
         }
     }
 
-    /// The file that the keys are in.
+    /// Returns the path of the key file.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Seals a text for a purpose.
+    /// Encrypts `plain` and ties it to `purpose`.
     pub(crate) fn seal(&self, purpose: &str, plain: &[u8]) -> Vec<u8> {
         let key = &self.keys[0];
+        // Layout: format, key ID, salt, nonce, ciphertext, tag.
         let mut sealed = Vec::with_capacity(HEAD + plain.len() + AES_256_GCM.tag_len());
         sealed.push(FORMAT);
         sealed.extend_from_slice(&key.id);
@@ -144,7 +145,7 @@ impl Sealer {
         sealed
     }
 
-    /// Opens a text that was sealed for the same purpose.
+    /// Decrypts a message that was encrypted for the same purpose.
     pub(crate) fn open(&self, purpose: &str, sealed: &[u8]) -> Result<Vec<u8>, OpenError> {
         match sealed.first() {
             Some(&FORMAT) if sealed.len() >= HEAD => {}
@@ -168,26 +169,26 @@ impl Sealer {
         Ok(body)
     }
 
-    /// Whether something begins like a text that one of the keys has sealed.
+    /// Returns whether `bytes` start like a ciphertext of one of these keys. Nothing is verified.
     pub(crate) fn has_sealed(&self, bytes: &[u8]) -> bool {
         bytes.first() == Some(&FORMAT)
             && self.keys.iter().any(|key| bytes[1..].starts_with(&key.id))
     }
 
-    /// Puts a new key in front, in the file too: from here on it seals, and the older ones still
-    /// open.
+    /// Generates a new key and saves it to the key file. The new key encrypts from now on, and the
+    /// older ones can still decrypt.
     pub(crate) fn rotate(&mut self, files: &dyn Files) -> Result<(), Error> {
         self.keys.insert(0, Key::generate()?);
         self.write(files)
     }
 
-    /// Forgets every key but the newest, when nothing is sealed with the others any more.
+    /// Discards all keys but the newest. Call this only once everything has been re-encrypted.
     pub(crate) fn forget_older(&mut self, files: &dyn Files) -> Result<(), Error> {
         self.keys.truncate(1);
         self.write(files)
     }
 
-    /// The keys become as durable as the data that they seal.
+    /// Writes the key file, which must be as durable as the data that it protects.
     fn write(&self, files: &dyn Files) -> Result<(), Error> {
         let mut text = HEADING.to_owned();
         for key in &self.keys {
@@ -222,8 +223,7 @@ impl Key {
         Some(Self::new(bytes))
     }
 
-    /// The key and nonce of one text: its first random bytes choose the key, the others are the
-    /// nonce.
+    /// Derives the key and nonce of one message from its random bytes: the salt, then the nonce.
     fn derive(&self, random: &[u8]) -> (LessSafeKey, Nonce) {
         let (salt, nonce) = random.split_at(SALT);
         let derived = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &self.bytes), salt);
@@ -236,7 +236,8 @@ impl Key {
     }
 }
 
-/// The associated data of a sealed text: its head and where it belongs.
+/// Builds the associated data: the format, the key ID and the purpose. The salt and nonce are left
+/// out, because changing them already makes decryption fail.
 fn associated(purpose: &str, head: &[u8]) -> Vec<u8> {
     [&head[..=ID], purpose.as_bytes()].concat()
 }

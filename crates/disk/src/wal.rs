@@ -1,8 +1,9 @@
-//! The log on disk: one file, one fsync for all batches that wait, on a thread of its own.
+//! The write-ahead log. A dedicated thread appends to a single file, with one fsync for all pending
+//! batches.
 //!
-//! The log reports a batch only after it is durable. Snapshots are files beside the log: each is
-//! written whole, synced, renamed, and only then named in the log. Every record and every snapshot
-//! is sealed, and bound to its place.
+//! The log reports a batch only after it is durable. Snapshots are separate files next to the log.
+//! Each is written, synced and renamed before the log references it. Every record and snapshot is
+//! encrypted and tied to its position.
 
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -28,14 +29,14 @@ mod frame;
 use file::{CommitError, Contents, FORMAT, Head, ReadError};
 pub use file::{LogFile, LogLock};
 
-/// The folder of the snapshots.
+/// The name of the snapshot directory.
 pub(crate) const SNAPSHOTS: &str = "snapshots";
-/// How many batches are committed together at most.
+/// The maximum number of batches in one commit.
 const BATCHES_PER_COMMIT: usize = 256;
-/// A commit of this length gets a log line, at most one in each interval.
+/// A commit that takes this long is logged, at most once per `LINE_EVERY`.
 const SLOW_COMMIT: Duration = Duration::from_millis(100);
 const LINE_EVERY: Duration = Duration::from_secs(1);
-/// How often the log looks for free space while its disk is full.
+/// How often the log checks for free space while the disk is full.
 const SPACE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// An event from the log's threads to the driver.
@@ -43,39 +44,39 @@ const SPACE_INTERVAL: Duration = Duration::from_millis(250);
 pub enum Event {
     /// Every batch up to this one is durable.
     Persisted(PersistId),
-    /// The log cannot be written: no later batch becomes durable. The text gives the member's owner
-    /// the reason and a remedy.
+    /// The log cannot be written, and no later batch will become durable. The message gives the
+    /// operator the reason and a remedy.
     Failed(String),
-    /// The part of the log's reserve that is left has changed, in percent. It begins at 100, and is
-    /// lower only while the disk is full. At 0 a batch waits for space.
+    /// The remaining percentage of the log's reserved space has changed. It starts at 100, and is
+    /// lower only while the disk is full. At 0, a batch is waiting for space.
     Reserve(u8),
     /// A snapshot is durable.
     SnapshotSaved {
-        /// The index of the last entry in it.
+        /// The index of the last entry in the snapshot.
         index: u64,
-        /// That entry's term.
+        /// The term of that entry.
         term: u64,
     },
-    /// A snapshot could not be saved; the log goes on without it.
+    /// A snapshot could not be saved. The log continues without it.
     SnapshotFailed,
 }
 
-/// The duration of one piece of work of the log's threads.
+/// The duration of an operation on one of the log's threads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Timed {
-    /// The write and the fsync of the batches that waited.
+    /// Writing and syncing the pending batches.
     Commit(Duration),
-    /// The encoding, the write and the fsync of a snapshot.
+    /// Encoding, writing and syncing a snapshot.
     Snapshot(Duration),
 }
 
-/// The state at an index, to be saved.
+/// A request to save a snapshot.
 pub struct Saving {
-    /// The index of the last entry in it.
+    /// The index of the last entry in the snapshot.
     pub index: u64,
-    /// That entry's term.
+    /// The term of that entry.
     pub term: u64,
-    /// Encodes the state, which takes seconds for a large one; called on the thread that saves it.
+    /// Encodes the state. This runs on the snapshot thread, because it can take seconds.
     pub state: Box<dyn FnOnce() -> Vec<u8> + Send>,
 }
 
@@ -88,8 +89,9 @@ impl fmt::Debug for Saving {
     }
 }
 
-/// The thread that writes the log, and another that saves snapshots, because no write may wait for
-/// a large state. The driver bounds both queues: it has few batches and one snapshot on their way.
+/// A handle to the threads that write the log and save snapshots. They are separate so that writes
+/// never wait for a large snapshot. The driver limits both queues: it has only a few batches and
+/// one snapshot in flight.
 #[derive(Debug)]
 pub struct Wal {
     directory: DataDirectory,
@@ -105,20 +107,20 @@ pub struct Snapshots {
 }
 
 impl Snapshots {
-    /// The snapshot of this index; `None` if a later one has replaced it.
+    /// Reads the snapshot at `index`, or returns `None` if a newer one has replaced it.
     ///
     /// # Errors
     ///
-    /// When it is damaged or the disk fails.
+    /// Fails if the snapshot is damaged or cannot be read.
     pub fn read(&self, index: u64) -> Result<Option<Bytes>, Error> {
         Ok(self.directory.read(&snapshot_file(index))?.map(Bytes::from))
     }
 
-    /// Keeps a snapshot that another member sent. It counts when the log names it.
+    /// Stores a snapshot received from another member. It takes effect once the log references it.
     ///
     /// # Errors
     ///
-    /// When it cannot be written or made durable.
+    /// Fails if the snapshot cannot be written or synced.
     pub fn write(&self, index: u64, state: &[u8]) -> std::io::Result<()> {
         self.directory.write(&snapshot_file(index), state)
     }
@@ -127,31 +129,30 @@ impl Snapshots {
 /// The stored state of a restarting member.
 #[derive(Debug)]
 pub struct Found {
-    /// The state that the log's snapshot holds, as it was encoded; `None` when the log begins with
-    /// the cluster.
+    /// The encoded snapshot, or `None` if the log reaches back to the creation of the cluster.
     pub state: Option<Bytes>,
-    /// The log and the hard state. It was checked ([`Restored::check`]).
+    /// The log and the hard state, validated with [`Restored::check`].
     pub raft: Restored,
 }
 
-/// A log that was opened.
+/// The result of opening a log.
 #[derive(Debug)]
 pub struct Opened {
     /// The log, for [`Wal::start`].
     pub log: LogFile,
-    /// The log's member; `None` for a log that was never written.
+    /// The member that owns the log, or `None` if the log was never written.
     pub member: Option<MemberId>,
-    /// The log's contents; `None` before its member was ever started.
+    /// The log's contents, or `None` if the member has never started.
     pub found: Option<Found>,
 }
 
 impl Wal {
-    /// Starts the threads, which report durability to the driver. They wait while `told` or `timed`
-    /// does.
+    /// Starts the threads, which report durability to the driver. `told` and `timed` run on those
+    /// threads, so a slow callback stalls them.
     ///
     /// # Errors
     ///
-    /// When the operating system gives no thread.
+    /// Fails if a thread cannot be spawned.
     pub fn start(
         directory: DataDirectory,
         mut log: LogFile,
@@ -180,7 +181,7 @@ impl Wal {
         })
     }
 
-    /// Queues a batch. After [`Event::Failed`] it is dropped, and the driver hears of it no more.
+    /// Queues a batch. After [`Event::Failed`], batches are silently dropped.
     pub fn write(&self, id: PersistId, batch: WalBatch) {
         let _ = self.batches.send((id, batch));
     }
@@ -190,26 +191,27 @@ impl Wal {
         let _ = self.snapshots.send(saving);
     }
 
-    /// The snapshots beside the log.
     pub fn snapshots(&self) -> Snapshots {
         Snapshots {
             directory: self.directory.clone(),
         }
     }
 
-    /// Writes the queued batches unless the disk has no space for them, closes the file and blocks
-    /// until both threads have ended. A snapshot that is being saved is waited for, because the
-    /// next start may save another.
+    /// Writes the queued batches unless the disk has no space for them, closes the file, and blocks
+    /// until both threads have exited. This waits for a snapshot in progress, because the next
+    /// start may save another.
     pub fn close(self) {
+        // Closing the channels tells the threads to exit.
         drop((self.batches, self.snapshots));
         for thread in self.threads {
+            // A panic has already been reported as `Event::Failed`.
             let _ = thread.join();
         }
     }
 }
 
-/// Starts a thread. When a defect ends it, the driver is told that nothing is durable any more. A
-/// member that waits for a dead thread would look alive.
+/// Spawns a thread that reports a panic to the driver as [`Event::Failed`]. Otherwise the member
+/// would wait forever for a dead thread while looking healthy.
 fn thread(
     name: &'static str,
     told: impl Fn(Event) + Send + 'static,
@@ -236,7 +238,7 @@ fn thread(
 ///
 /// # Errors
 ///
-/// When another process has it, or the folder cannot be written.
+/// Fails if another process holds the lock, or if the directory cannot be written.
 pub fn lock(directory: &DataDirectory) -> Result<LogFile, Error> {
     let files = directory.files();
     let path = directory.log_path();
@@ -245,7 +247,7 @@ pub fn lock(directory: &DataDirectory) -> Result<LogFile, Error> {
     Ok(LogFile::new(files, &path, lock_at(&**files, &path)?))
 }
 
-/// Locks the log at `path` without reading it, so without the directory's keys.
+/// Locks the log at `path` without reading it, so no keys are needed.
 pub(crate) fn lock_at(files: &dyn Files, path: &Path) -> Result<LogLock, Error> {
     let locked = LogLock::take(files, path).map_err(|source| Error::file("open", path, source))?;
     locked.ok_or_else(|| {
@@ -254,7 +256,7 @@ pub(crate) fn lock_at(files: &dyn Files, path: &Path) -> Result<LogLock, Error> 
     })
 }
 
-/// Everything in a log; `None` when its file is not there.
+/// Reads a whole log, or returns `None` if its file does not exist.
 fn contents(log: &mut LogFile, directory: &DataDirectory) -> Result<Option<Contents>, Error> {
     let path = directory.log_path();
     log.read(directory.sealer()).map_err(|source| match source {
@@ -281,7 +283,7 @@ fn contents(log: &mut LogFile, directory: &DataDirectory) -> Result<Option<Conte
     })
 }
 
-/// Seals everything with the newest key.
+/// Re-encrypts the log with the newest key.
 pub(crate) fn reseal(directory: &DataDirectory, log: &mut LogFile) -> Result<(), Error> {
     let Some(contents) = contents(log, directory)? else {
         return Ok(());
@@ -292,12 +294,13 @@ pub(crate) fn reseal(directory: &DataDirectory, log: &mut LogFile) -> Result<(),
     })
 }
 
-/// Creates a member's log in a new directory, and requires it in any other.
+/// Creates a member's log in a new directory. In any other directory, checks that the log exists
+/// and is readable.
 ///
 /// # Errors
 ///
-/// When the log or the directory's keys are missing, when either is damaged, or when the log cannot
-/// be written.
+/// Fails if the log or the directory's keys are missing or damaged, or if the log cannot be
+/// written.
 pub fn prepare(directory: &DataDirectory, member: MemberId, life: Life) -> Result<(), Error> {
     let path = directory.log_path();
     if life == Life::Known && !directory.files().is_there(&path) {
@@ -307,6 +310,8 @@ pub fn prepare(directory: &DataDirectory, member: MemberId, life: Life) -> Resul
     let mut log = lock(directory)?;
     let contents = contents(&mut log, directory)?;
     match life {
+        // The directory only looks new because its marker is lost. Starting over would erase a log
+        // that has been used.
         Life::New
             if contents
                 .as_ref()
@@ -334,12 +339,12 @@ pub fn prepare(directory: &DataDirectory, member: MemberId, life: Life) -> Resul
     }
 }
 
-/// Restarts an unused log after a state. Writes the snapshot first, then replaces the log with one
-/// that names it.
+/// Resets a log that is not in use so that it starts from a snapshot. The snapshot is written
+/// first, and then the log is replaced with one that references it.
 ///
 /// # Errors
 ///
-/// When either cannot be written.
+/// Fails if the snapshot or the log cannot be written.
 pub fn begin_anew(
     directory: &DataDirectory,
     log: &mut LogFile,
@@ -370,13 +375,13 @@ pub fn begin_anew(
     Ok(())
 }
 
-/// Opens and reads the log of a data directory. With `member`, the log must be that member's. All
-/// of that is durable then.
+/// Opens and reads the log of a data directory. If `member` is given, the log must belong to that
+/// member. Everything returned is durable.
 ///
 /// # Errors
 ///
-/// When the log is in use, damaged, or of another member or version. Also when its snapshot is
-/// missing or damaged, or the disk fails.
+/// Fails if the log is in use, is damaged, or belongs to another member or version. Also fails if
+/// its snapshot is missing or damaged, or on an I/O error.
 pub fn open(directory: &DataDirectory, member: Option<MemberId>) -> Result<Opened, Error> {
     let path = directory.log_path();
     let corrupt =
@@ -423,8 +428,8 @@ pub fn open(directory: &DataDirectory, member: Option<MemberId>) -> Result<Opene
     };
     log.make_durable()
         .map_err(|source| Error::file("write", &path, source))?;
-    // No snapshot is being saved now. Any other is the leftover of a process that ended before the
-    // log named it.
+    // No snapshot is being saved now, so any other file was left by a process that exited before
+    // the log referenced it.
     let named = snapshot_name(log.snapshot());
     remove_snapshots(directory, |name| name != named);
     Ok(Opened {
@@ -450,7 +455,7 @@ pub(crate) fn run(
         next_line: Instant::now(),
     };
     if let Err(error) = writer.write_all(queue) {
-        // No later batch may be called durable: the thread ends.
+        // After a failed write no later batch may be reported as durable, so the thread exits.
         let why = Advised(error);
         told(Event::Failed(format!(
             "{} cannot be written: {why}",
@@ -465,14 +470,14 @@ struct Writer<'a> {
     log: &'a mut LogFile,
     timed: &'a dyn Fn(Timed),
     told: &'a dyn Fn(Event),
-    /// The last [`Event::Reserve`].
+    /// The percentage last reported with [`Event::Reserve`].
     reserve: u8,
     next_line: Instant,
 }
 
 impl Writer<'_> {
-    /// Commits batches until the queue closes. Batches that find no space wait for it, and Raft
-    /// treats that as a hanging disk.
+    /// Commits batches until the queue closes. If the disk is full, batches wait for space, which
+    /// Raft treats as a stalled disk.
     fn write_all(&mut self, queue: &Receiver<(PersistId, WalBatch)>) -> io::Result<()> {
         let mut ids = VecDeque::new();
         let mut batches = Vec::new();
@@ -480,6 +485,8 @@ impl Writer<'_> {
         loop {
             let reserve = self.log.replenish()?;
             self.report(if is_full { 0 } else { reserve });
+            // Do not block while there are batches to commit. Otherwise wait for the next batch,
+            // waking up periodically to look for free space if the reserve is short.
             let first = if !batches.is_empty() && !is_full {
                 None
             } else {
@@ -522,7 +529,8 @@ impl Writer<'_> {
         self.log.commit(self.directory.sealer(), batches)?;
         let took = began.elapsed();
         (self.timed)(Timed::Commit(took));
-        // The driver must know of a full disk before it hands over the next batch.
+        // Report the reserve first: the driver must know about a full disk before it sends the next
+        // batch.
         let reserve = self.log.replenish()?;
         self.report(reserve);
         (self.told)(Event::Persisted(last));
@@ -536,6 +544,7 @@ impl Writer<'_> {
             tracing::info!(path = %path.display(), ?took, bytes, compacts, "a sync of the log was slow");
         }
         if batches.iter().any(|batch| batch.snapshot.is_some()) {
+            // Remove only older snapshots. A newer one may be about to be referenced.
             let named = snapshot_name(self.log.snapshot());
             remove_snapshots(self.directory, |name| name < named.as_str());
         }
@@ -584,18 +593,19 @@ pub(crate) fn save(
     }
 }
 
-/// The path of a snapshot in its member's directory, for which it is sealed.
+/// Returns a snapshot's path relative to the member's directory. The path is also the purpose that
+/// the snapshot is encrypted for.
 pub(crate) fn snapshot_file(index: u64) -> String {
     format!("{SNAPSHOTS}/{}", snapshot_name(index))
 }
 
-/// The names are in the order of the indexes.
+/// Returns a snapshot's file name, zero-padded so that names sort by index.
 fn snapshot_name(index: u64) -> String {
     format!("{index:020}.snapshot")
 }
 
-/// Removes snapshots by their names, unfinished ones too. The log must not name them any more, and
-/// durably so: a member whose log names a snapshot that is gone never starts again.
+/// Removes the snapshots, finished or not, whose names match. The durable log must no longer
+/// reference them, because a member whose snapshot is missing cannot start.
 fn remove_snapshots(directory: &DataDirectory, is_left_behind: impl Fn(&str) -> bool) {
     let folder = directory.path().join(SNAPSHOTS);
     let names = match directory.files().list(&folder) {

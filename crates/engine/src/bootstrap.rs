@@ -21,7 +21,7 @@ use coracle_controllers::Action;
 use coracle_store::View;
 use serde_json::{Value, json};
 
-/// Which address of the service range the DNS has, where the range is as large as this.
+/// The offset of the DNS address in the Service CIDR, and the longest prefix for which it is used.
 const DNS_ADDRESS: u32 = 10;
 const DNS_PREFIX_MAX: u8 = 27;
 
@@ -31,8 +31,8 @@ pub(crate) fn missing(view: &View, options: &ServerOptions) -> Vec<Action> {
     if options.components.controllers {
         objects.extend([dns(view, options)].into_iter().chain(local_class(view)));
     } else {
-        // kube-apiserver makes no such classes, and a default class would change the objects of a
-        // test.
+        // kube-apiserver does not create these classes, and a default class would change a test's
+        // objects.
         objects.retain(|(key, _)| ![RUNTIME_CLASSES, INGRESS_CLASSES].contains(&key.resource));
     }
     let missing = objects
@@ -90,6 +90,7 @@ fn wanted(options: &ServerOptions) -> Vec<(ObjectKey, Value)> {
     add(SERVICE_CIDRS, "", range);
     front_proxy(options, &mut add);
     flow_control(&mut add);
+    // As in Kubernetes, the `kubernetes` Service gets the first address of the range.
     let first = Ipv4Addr::from(u32::from(options.ranges.service_network) + 1);
     add(
         SERVICES,
@@ -156,8 +157,8 @@ fn flow_control(add: &mut impl FnMut(GroupResource, &str, Value)) {
     }
 }
 
-/// The ConfigMap from which aggregated API servers learn how to recognise this server and its
-/// users, and the Role that reads it.
+/// Adds the ConfigMap that tells aggregated API servers how to authenticate this server and its
+/// users, and the Role that can read it.
 fn front_proxy(options: &ServerOptions, add: &mut impl FnMut(GroupResource, &str, Value)) {
     const NAME: &str = "extension-apiserver-authentication";
     if options.front_proxy_ca_certificate.is_empty() {
@@ -186,10 +187,10 @@ fn front_proxy(options: &ServerOptions, add: &mut impl FnMut(GroupResource, &str
     add(ROLES, "kube-system", role);
 }
 
-/// The Service of the cluster's DNS, at the tenth address as users know it; another one where a
-/// Service of theirs has that.
+/// Builds the cluster's DNS Service. It gets the conventional tenth address, unless a user's
+/// Service already has it.
 ///
-/// It selects nothing: every node answers for it itself.
+/// The Service has no selector, because every node answers DNS queries itself.
 fn dns(view: &View, options: &ServerOptions) -> (ObjectKey, Value) {
     let key = ObjectKey::new(SERVICES, "kube-system", "kube-dns");
     let address = u32::from(options.ranges.service_network) + DNS_ADDRESS;
@@ -217,9 +218,9 @@ fn dns(view: &View, options: &ServerOptions) -> (ObjectKey, Value) {
     (key, object)
 }
 
-/// Where the Service leads: to the Service's own address, which every node answers for. The
-/// addresses of members change, some members have loopback alone, which an Endpoints object may not
-/// hold, and each member answers. Without a listening socket there are no endpoints.
+/// Adds the endpoints of the `kubernetes` Service, if the server has a listener. They point to the
+/// Service's own address, which every node serves. Member addresses would not do: they change, and
+/// some members only have loopback, which an Endpoints object may not hold.
 fn endpoints(
     options: &ServerOptions,
     address: Ipv4Addr,
@@ -262,7 +263,7 @@ fn api_port(options: &ServerOptions) -> u16 {
 mod tests {
     use super::*;
 
-    /// The endpoints and the slices that a server with this address wants, as JSON.
+    /// Returns the Endpoints and EndpointSlices that a server with this address creates, as JSON.
     fn endpoints_of(advertise: &str) -> Vec<Value> {
         let options = ServerOptions {
             advertise: advertise.into(),

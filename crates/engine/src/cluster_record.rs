@@ -1,5 +1,5 @@
-//! The cluster's record of itself: one object of a resource of Coracle's own, in the same store as
-//! everything else.
+//! The cluster record: a single object of a Coracle-specific resource, stored alongside all other
+//! objects.
 
 use std::collections::BTreeMap;
 
@@ -11,16 +11,16 @@ use coracle_store::{Precondition, Transaction, View, Write};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-/// A cluster, as it knows itself.
+/// Cluster-wide state that the members share.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct ClusterRecord {
-    /// Distinguishes the cluster's lives. It is empty at first, and a new random text after each
+    /// Identifies the cluster's history. It starts empty, and gets a new random value after each
     /// restore or recovery.
     pub incarnation: String,
-    /// The lowest level of all members at the last check. It never falls.
+    /// The lowest feature level of all members at the last check. It never decreases.
     pub feature_level: u32,
-    /// The level of each member's program, as the member says.
+    /// The feature level that each member's binary reports.
     pub levels: BTreeMap<MemberId, u32>,
     /// The bytes of memory of each member that measures them. The API server derives the store's
     /// quota from the smallest voter's.
@@ -30,8 +30,8 @@ pub struct ClusterRecord {
     /// all members counts.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub voters: BTreeMap<MemberId, String>,
-    /// The public keys since their last replacement. Until the first one, the API server's options
-    /// have them.
+    /// The public keys from the last key replacement. Before the first one, they come from the API
+    /// server's options.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub public_keys: Option<PublicKeys>,
 }
@@ -40,16 +40,16 @@ pub struct ClusterRecord {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct PublicKeys {
-    /// The certificate of the authority of the API server and its users, PEM.
+    /// The CA certificate for the API server and its users, in PEM.
     pub authority: String,
-    /// The certificate of the front proxy's authority, PEM.
+    /// The front proxy's CA certificate, in PEM.
     pub front_proxy_authority: String,
     /// The keys of ServiceAccount tokens: a JSON Web Key Set (RFC 7517).
     pub token_keys: String,
 }
 
 impl ClusterRecord {
-    /// The record of a state; the default where there is none.
+    /// Reads the record from a view, or returns the default if there is none.
     pub fn of(view: &View) -> Self {
         view.object(&key())
             .and_then(|object| Self::read(object))

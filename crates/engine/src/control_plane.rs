@@ -1,4 +1,4 @@
-//! One member's brain: consensus, the state, and (while it leads) the controllers and the
+//! A member's control loop: consensus, the store and, on the leader, the controllers and the
 //! scheduler.
 
 mod propose;
@@ -31,38 +31,38 @@ use propose::{Batch, Queue};
 
 /// The salt that separates the boot number from other draws of the same seed.
 const BOOT: u64 = 0xb007;
-/// The read by which a member learns that its view has everything that was acknowledged before it
-/// was started.
+/// The ID of the startup read, which confirms that the view has every write acknowledged before
+/// this member started.
 const OWN_READ: raft::ReadId = raft::ReadId(u64::MAX);
-/// How long a learner hears no peer before it asks whether it is still in the group. It repeats the
-/// question at this interval.
+/// How long a learner waits without hearing from a peer before it asks whether it is still in the
+/// group. It repeats the question at this interval.
 const SILENCE_MAX: Duration = Duration::from_secs(3);
-/// How large the log behind the last snapshot becomes: a start reads no more than that, and a
-/// snapshot is not made for little.
+/// The log size that triggers a snapshot. It limits how much a restart replays, while keeping
+/// snapshots infrequent.
 pub const SNAPSHOT_AFTER_BYTES: usize = 64 << 20;
-/// This long after a snapshot, a quarter of that log causes the next one. The log is in memory too,
-/// and a slow writer can afford snapshots.
+/// After this much time, a quarter of that log size is enough for a snapshot. The log is also held
+/// in memory, and a cluster with few writes can afford snapshots.
 const SNAPSHOT_EARLY_AFTER: Duration = Duration::from_mins(2);
 
-/// How a control plane is set up.
+/// The configuration of a control plane.
 #[derive(Debug)]
 pub struct ControlPlaneOptions {
     /// This member and its peers.
     pub raft: raft::Config,
     /// The API server's settings.
     pub server: Arc<ServerOptions>,
-    /// The state's bounds.
+    /// The store's limits.
     pub store: StoreOptions,
-    /// Makes the controllers of a new lead.
+    /// Creates the controllers when this member becomes the leader.
     pub controllers: fn(&ServerOptions, &mut Rng) -> Vec<Box<dyn Controller>>,
     /// The seed of all random numbers.
     pub seed: u64,
-    /// How patient the leader is with its peers.
+    /// How long the leader tolerates silent peers.
     pub autopilot: AutopilotOptions,
     /// The log bytes after which the member takes a snapshot: [`SNAPSHOT_AFTER_BYTES`], except in
     /// tests.
     pub snapshot_after: usize,
-    /// This program's feature level: [`crate::FEATURE_LEVEL`], except in tests.
+    /// This binary's feature level: [`crate::FEATURE_LEVEL`], except in tests.
     pub feature_level: u32,
 }
 
@@ -80,11 +80,11 @@ pub fn default_controllers(options: &ServerOptions, rng: &mut Rng) -> Vec<Box<dy
 pub struct Restored {
     /// The state of the last snapshot.
     pub store: Option<Store>,
-    /// The log behind it.
+    /// The log after that snapshot.
     pub raft: raft::Restored,
 }
 
-/// One member's brain.
+/// A member's control loop, as a state machine without I/O.
 #[derive(Debug)]
 pub struct ControlPlane {
     pub(crate) options: ControlPlaneOptions,
@@ -95,8 +95,8 @@ pub struct ControlPlane {
     view: View,
     rng: Rng,
     leader: Option<Leader>,
-    /// The term of the lead, from the election on; `leader` is there once the term's first entry is
-    /// applied.
+    /// The term that this member leads, set at election. `leader` is set only once the term's first
+    /// entry is applied.
     leading: Option<u64>,
     next_action: u64,
     /// The transactions that wait to be proposed or forwarded.
@@ -108,25 +108,25 @@ pub struct ControlPlane {
     accepted: Accepted,
     autopilot: Autopilot,
     quorum: QuorumMonitor,
-    /// When the leader looks at its group again.
+    /// When the autopilot runs next.
     next_look: Instant,
-    /// The revision of the member list that the last look found fulfilled, in a group without
-    /// learners.
+    /// The revision of the member list that the Raft group matched at the last check, if the group
+    /// has no learners.
     fulfilled: Option<Revision>,
     /// The time of the last step.
     stepped: Instant,
-    /// Whether the view has everything that was acknowledged before this start, and whether that is
-    /// being asked for.
+    /// Whether the view has every write acknowledged before this start, and whether a read to
+    /// confirm that is in flight.
     current: bool,
     asking: bool,
-    /// When another member was last heard of, or asked whether this one still belongs to the group.
+    /// When this member last heard from a peer, or last asked whether it is still in the group.
     heard: Instant,
     /// Whether this member was in the group at the last check.
     belonged: bool,
-    /// The state that another member sent, while the step that installs it is made.
+    /// A snapshot received from a peer, held only during the step that installs it.
     coming: Option<Box<Store>>,
     last_time: Timestamp,
-    /// The index and term of the last entry that is in the state.
+    /// The index and term of the last applied entry.
     applied: (u64, u64),
     /// The index of the last snapshot.
     saved: u64,
@@ -134,7 +134,7 @@ pub struct ControlPlane {
     /// When this member started, or began its last snapshot.
     snapshot_began: Instant,
     snapshotting: bool,
-    /// A member needs a snapshot that is not there yet.
+    /// Whether a peer needs a snapshot that does not exist yet.
     snapshot_wanted: bool,
     counts: Counts,
 }
@@ -247,7 +247,7 @@ impl ControlPlane {
         }
     }
 
-    /// Why nothing can be changed here; `None` while the member reaches a majority.
+    /// Returns why writes are unavailable, or `None` while the member can reach a majority.
     pub fn quorum_loss(&self) -> Option<&QuorumLoss> {
         self.quorum.loss()
     }
@@ -282,7 +282,7 @@ impl ControlPlane {
         }
     }
 
-    /// When the next step has something to do without any other input.
+    /// Returns when the next step is due if no other input arrives.
     pub fn next_wakeup(&self) -> Option<Instant> {
         let leader = self.leader.as_ref().and_then(Leader::next_wakeup);
         let look = self.has_to_look().then_some(self.next_look);
@@ -292,7 +292,8 @@ impl ControlPlane {
         } else {
             self.raft.hangs_from()
         };
-        // A quiescent member has its leader, and its driver reports a lost link.
+        // A quiescent member has a leader, and its driver reports lost links, so the quorum needs
+        // no timer.
         let checks = if self.raft.is_quiescent() {
             self.next_check()
         } else {
@@ -311,8 +312,8 @@ impl ControlPlane {
         .min()
     }
 
-    /// The next step for the deadlines that Raft's ticks check in passing, while there are no
-    /// ticks.
+    /// Returns the next wakeup of a quiescent member, for the deadlines that Raft's ticks would
+    /// otherwise cover.
     fn next_check(&self) -> Option<Instant> {
         let is_waiting = !self.pending.is_empty() || !self.forwards.is_empty();
         let waiting = is_waiting.then(|| self.stepped + self.options.raft.heartbeat);
@@ -322,21 +323,22 @@ impl ControlPlane {
             .min()
     }
 
-    /// Whether the autopilot may find a step. In a quiescent group without learners, only a change
-    /// of the list causes one.
+    /// Whether the autopilot may have work. In a quiescent group without learners, that requires a
+    /// change to the member list.
     fn has_to_look(&self) -> bool {
         let rests =
             || self.raft.is_quiescent() && self.fulfilled == Some(self.view.last_change(&MEMBERS));
         self.leader.is_some() && self.has_list() && !rests()
     }
 
-    /// One step. It takes under a millisecond and never waits.
+    /// Processes one input. A step takes under a millisecond and never blocks.
     pub fn step(&mut self, now: Now, input: Input) -> Vec<Output> {
         let mut out = Vec::new();
         self.stepped = now.mono;
         let is_tick = matches!(input, Input::Tick);
         self.counts.proposals_pending += u64::from(matches!(input, Input::Submit(..)));
         self.take(now, input, &mut out);
+        // Run an overdue tick now, so that a stream of inputs cannot starve Raft's timers.
         if self.raft.next_wakeup().is_some_and(|due| due <= now.mono) {
             self.step_raft(now, raft::Input::Tick, &mut out);
         }
@@ -378,7 +380,8 @@ impl ControlPlane {
             } => {
                 self.coming = Some(store);
                 self.step_raft(now, raft::Input::Snapshot(from, message), out);
-                // Too late for it, or for another term: the state is not needed.
+                // If Raft did not install the snapshot, it was stale or from another term. Discard
+                // it.
                 self.coming = None;
             }
             Input::SnapshotSent(to, complete) => {
@@ -396,7 +399,8 @@ impl ControlPlane {
             Input::Heartbeat(node) => self.own_heartbeat(now, vec![node], out),
             Input::LinksDown(down) => {
                 if self.quorum.checked(now.mono, down) {
-                    // A write whose client has heard of the loss must not go to the next leader.
+                    // Once a client has been told about the loss, its write must not reach the next
+                    // leader.
                     self.give_up_waiting(&ProposalOutcome::NotLeader, out);
                 }
             }
@@ -418,6 +422,7 @@ impl ControlPlane {
             },
             Input::HandOver => self.step_raft(now, raft::Input::HandOver, out),
             Input::SnapshotFailed => self.snapshotting = false,
+            // The latest snapshot cannot be read, so forget it and take a new one.
             Input::SnapshotUnreadable(index) if index == self.saved && !self.snapshotting => {
                 self.saved = 0;
                 self.snapshot_wanted = true;
@@ -431,7 +436,7 @@ impl ControlPlane {
         }
     }
 
-    /// A message of another member.
+    /// Handles a message from another member.
     fn hear(
         &mut self,
         now: Now,
@@ -440,6 +445,8 @@ impl ControlPlane {
         out: &mut Vec<Output>,
     ) {
         self.heard = now.mono;
+        // Tell a removed member about its removal, but never in reply to `Removed`, which could
+        // loop forever.
         if self.membership().suffrage(from) == raft::Suffrage::Outside
             && MemberRecord::find(&self.view, from)
                 .is_some_and(|record| record.wants == Wants::Removed)
@@ -487,11 +494,12 @@ impl ControlPlane {
         }
     }
 
-    /// Only the leader judges a node, but every member serves its Lease.
+    /// Sends the local nodes' heartbeats to all members. Only the leader judges a node's health,
+    /// but every member serves its Lease.
     fn own_heartbeat(&mut self, now: Now, nodes: Vec<String>, out: &mut Vec<Output>) {
         self.heartbeats(now, &nodes);
         let mut members = self.membership().members();
-        // A new member knows its leader before the others.
+        // A new member learns of its leader before it learns of the other members.
         members.extend(
             self.raft
                 .leader()
@@ -567,8 +575,8 @@ impl ControlPlane {
             raft::Output::Readable(OWN_READ) => self.current = true,
             raft::Output::Unreadable(OWN_READ) => self.asking = false,
             raft::Output::Readable(id) => {
-                // A client's read can overtake a repeated own read. It proves as much, and must not
-                // get the empty view.
+                // A client's read can overtake a retried startup read. It proves the same thing,
+                // and must not get the empty view.
                 self.current = true;
                 out.push(Output::Readable(id));
             }
@@ -589,7 +597,7 @@ impl ControlPlane {
         self.give_back(out);
     }
 
-    /// The state of another member takes the place of this one's.
+    /// Replaces the store with a snapshot from another member.
     fn install(
         &mut self,
         mark: raft::SnapshotMark,
@@ -635,8 +643,8 @@ impl ControlPlane {
         }
         let (origins, entry) = match proposal.and_then(|id| self.batches.remove(&id)) {
             Some(own) => (own.origins, own.entry),
-            // A committed entry that cannot be read would split the members: stop here rather than
-            // go on without it.
+            // Skipping an unreadable committed entry would make the members diverge, so panic
+            // instead.
             None => (
                 Vec::new(),
                 Entry::decode(data).expect("a committed entry is readable"),
@@ -655,8 +663,8 @@ impl ControlPlane {
         self.observe(&before);
     }
 
-    /// The empty entry that a new leader begins its term with: from here on its view has everything
-    /// that was acknowledged before.
+    /// Starts the controllers once a new leader applies the empty entry that begins its term. From
+    /// then on, its view has every acknowledged write.
     fn first_of_term(&mut self, now: Now, term: u64) {
         if self.leading != Some(term) {
             return;
@@ -686,7 +694,7 @@ impl ControlPlane {
         };
         let before = before.revision();
         for resource in self.view.changed_after(before) {
-            // The window always reaches back to the entry before: it is trimmed in whole entries.
+            // The change history is trimmed in whole entries, so it always covers the last one.
             for change in self
                 .view
                 .changes_after(resource, before)
@@ -713,7 +721,7 @@ impl ControlPlane {
         );
     }
 
-    /// Whether there is a list of members that the group is to follow.
+    /// Whether there is a member list for the Raft group to follow.
     pub(crate) fn has_list(&self) -> bool {
         self.view.last_change(&MEMBERS) > Revision(0)
     }
@@ -779,7 +787,7 @@ impl ControlPlane {
         // A large log may be unapplied right after a start. Saving now would only repeat the last
         // snapshot.
         let nothing_new = self.applied.0 <= self.saved;
-        // A snapshot costs as much as the state is large, so a larger state waits for a longer log.
+        // A snapshot's cost grows with the store, so a larger store waits for a longer log.
         let factor = (self.view.total_bytes() / SNAPSHOT_AFTER_BYTES).max(1);
         let full = self.options.snapshot_after.saturating_mul(factor);
         let enough = if now.mono.saturating_since(self.snapshot_began) < SNAPSHOT_EARLY_AFTER {

@@ -36,7 +36,7 @@ pub trait Keys: Sized {
 
     /// How many replacements led to these keys.
     fn generation(&self) -> u64;
-    /// The same for stored keys.
+    /// The generation of stored keys.
     fn generation_of(replacement: &Self::Replacement) -> u64;
     /// The member's admin token.
     fn admin_token(&self) -> &str;
@@ -79,13 +79,13 @@ impl Credential {
         }
     }
 
-    /// Whether it is a client certificate.
+    /// Whether this is a client certificate.
     pub fn is_certificate(&self) -> bool {
         matches!(self.holder, Holder::User { .. })
     }
 }
 
-/// A stored object that cannot be decoded. The member refuses every credential that the object
+/// A stored object that cannot be decoded. The member rejects every credential that the object
 /// might have revoked.
 ///
 /// A replacement of the keys rewrites both objects, and invalidates all those credentials.

@@ -1,9 +1,9 @@
 //! The feature level: a cluster uses new commands, deferred operations and encodings only once all
 //! members understand them.
 //!
-//! Every member writes its program's level and its memory into the cluster's record. The leader
-//! raises the cluster's level to the least of these, one record at a time, and never lowers it. A
-//! program that knows less than the cluster uses must not go on: it would misread the log.
+//! Every member writes its binary's level and its memory size to the cluster record. The leader
+//! raises the cluster's level to the lowest of these, one record at a time, and never lowers it. A
+//! binary below the cluster's level must stop, because it would misread the log.
 
 use std::time::Duration;
 
@@ -16,10 +16,11 @@ use crate::control_plane::ControlPlane;
 use crate::membership::members::{MEMBERS, MemberRecord};
 use crate::{Input, Output, ProposalId};
 
-/// This program's level. It rises with every version that writes data which its predecessor cannot
-/// read.
+/// This binary's feature level. It increases with every version that writes data its predecessor
+/// cannot read.
 pub const FEATURE_LEVEL: u32 = 1;
-/// How often a member says its level until the record has it, and the leader looks at the others'.
+/// How often a member proposes its level until the record has it, and how often the leader checks
+/// the others'.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// The id of a member's own proposals, which no client waits for.
 pub(crate) const OWN_PROPOSAL: ProposalId = ProposalId(u64::MAX);
@@ -32,9 +33,9 @@ pub(crate) struct Levels {
     /// The revision of the record at the last check.
     seen: Option<Revision>,
     next_look: coracle_base::Instant,
-    /// The inputs of the last look that found the record as it should be.
+    /// The inputs of the last check that found the record up to date.
     agreed: Option<LookInputs>,
-    /// The voters at that look.
+    /// The voters at that check.
     agreed_voters: Vec<MemberId>,
 }
 
@@ -51,8 +52,8 @@ impl ControlPlane {
         }
     }
 
-    /// Looks whether the cluster has become too new, and says this member's level where it is not
-    /// known.
+    /// Checks whether the cluster's level exceeds this binary's, and updates the cluster record if
+    /// it is out of date.
     pub(crate) fn look_at_levels(&mut self, now: Now, out: &mut Vec<Output>) {
         let changed = self.view().last_change(&CLUSTERS);
         if self.levels.seen != Some(changed) {
@@ -80,8 +81,8 @@ impl ControlPlane {
         }
     }
 
-    /// When this member compares the record with its own level; `None` while nothing has changed
-    /// since they agreed.
+    /// Returns when to check the record next, or `None` if nothing has changed since it was last up
+    /// to date.
     pub(crate) fn next_look_at_levels(&self) -> Option<coracle_base::Instant> {
         let is_agreed = self.levels.agreed == Some(self.look_inputs())
             && self.levels.agreed_voters == self.membership().voters;
@@ -125,6 +126,7 @@ impl ControlPlane {
                     .voters
                     .extend(voters.map(|voter| (voter.id, voter.name.clone())));
             }
+            // The level can only rise once every member has reported its own.
             let levels: Option<Vec<u32>> = members
                 .iter()
                 .filter(stays)

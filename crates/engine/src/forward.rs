@@ -13,14 +13,14 @@ use coracle_store::{Applied, Refused, Transaction};
 
 use crate::{ProposalId, ProposalOutcome};
 
-/// How many forwarded transactions are on their way at most.
+/// The maximum number of forwarded transactions in flight.
 pub(crate) const WAITING_MAX: usize = 16_384;
 /// How long a member waits for the leader's receipt, which comes within a round trip or never.
 const WORD_WAIT: Duration = Duration::from_secs(10);
-/// Entries whose results are kept for transactions whose place is not known yet: the log may be
-/// faster than the leader's receipt.
+/// The number of applied entries whose results are kept for transactions with an unknown log
+/// position. An entry may arrive before the leader's receipt.
 const RECENT_MAX: usize = 1024;
-/// How many numbers of one member a leader remembers: it refuses any number older than these.
+/// How many sequence numbers a leader remembers per member. It rejects any older number.
 const SEEN_MAX: usize = 16_384;
 
 type Outcome = Result<Applied, Refused>;
@@ -42,12 +42,12 @@ pub(crate) struct Forwards {
 #[derive(Debug)]
 struct Waiting {
     proposal: ProposalId,
-    /// The term whose leader it went to.
+    /// The term of the leader that the transaction was sent to.
     term: u64,
     since: Instant,
-    /// Index, and place in the entry.
+    /// The entry's index and the position within it, once the receipt has arrived.
     place: Option<(u64, usize)>,
-    /// How many bytes of it may still be on their way.
+    /// The transaction's size while it may still be in flight, and zero afterward.
     bytes: usize,
 }
 
@@ -76,7 +76,7 @@ impl Forwards {
         self.waiting.len() < WAITING_MAX
     }
 
-    /// How many bytes are on their way to a leader.
+    /// The total size of the transactions in flight to a leader.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
@@ -111,6 +111,7 @@ impl Forwards {
 
     /// Records the log positions in the leader's receipt.
     pub(crate) fn placed(&mut self, boot: u64, term: u64, index: u64, positions: Vec<(u64, u64)>) {
+        // Ignore receipts meant for an earlier run of this member, which used the same numbers.
         if boot != self.boot {
             return;
         }
@@ -128,6 +129,7 @@ impl Forwards {
             if index > self.applied {
                 continue;
             }
+            // The entry was applied before its receipt arrived.
             let result = match self.recent.iter().find(|(recent, ..)| *recent == index) {
                 Some((_, applied, outcomes)) => outcome(term, position, *applied, outcomes),
                 None => ProposalOutcome::Unknown,
@@ -136,7 +138,7 @@ impl Forwards {
         }
     }
 
-    /// The leader did not take transactions.
+    /// Records that the leader declined these transactions.
     pub(crate) fn declined(&mut self, boot: u64, numbers: Vec<u64>) {
         if boot != self.boot {
             return;
@@ -152,7 +154,7 @@ impl Forwards {
         }
     }
 
-    /// An entry was applied; `outcomes` has one of each of its transactions.
+    /// Records an applied entry. `outcomes` has one result per transaction in it.
     pub(crate) fn applied(&mut self, index: u64, term: u64, outcomes: &[Outcome]) {
         self.applied = index;
         if self.waiting.is_empty() {
@@ -165,9 +167,9 @@ impl Forwards {
                 Some((place, position)) if place == index => {
                     outcome(waiting.term, position, term, outcomes)
                 }
-                // Terms never fall along a log, so no entry of an earlier term can follow.
+                // Terms never decrease along the log, so no entry of an earlier term can follow.
                 Some(_) if waiting.term < term => ProposalOutcome::NotLeader,
-                // It may stand before this entry or have gone nowhere.
+                // The transaction may be in an earlier entry, or may never have been appended.
                 None if waiting.term < term => ProposalOutcome::Unknown,
                 _ => continue,
             };
@@ -186,7 +188,7 @@ impl Forwards {
         }
     }
 
-    /// A snapshot took the place of everything up to an index.
+    /// Records that a snapshot replaced the log up to an index.
     pub(crate) fn installed(&mut self, index: u64) {
         self.applied = index;
         self.recent.clear();
@@ -203,8 +205,8 @@ impl Forwards {
 
     /// Gives up on overdue receipts.
     pub(crate) fn expire(&mut self, now: Instant) {
-        // Every step calls this. Numbers rise with time, so the search ends at the first recent
-        // transaction.
+        // This runs on every step. Numbers increase over time, so the search can stop at the first
+        // recent transaction.
         let old = self
             .waiting
             .iter()
@@ -231,7 +233,8 @@ impl Forwards {
     }
 }
 
-/// The outcome of a transaction whose index was applied: another term there means another entry.
+/// Returns the outcome of a transaction whose index was applied. A different term means that its
+/// entry was overwritten.
 fn outcome(term: u64, position: usize, applied: u64, outcomes: &[Outcome]) -> ProposalOutcome {
     if term != applied {
         return ProposalOutcome::NotLeader;
@@ -252,7 +255,7 @@ pub(crate) struct Accepted {
 }
 
 impl Accepted {
-    /// This member leads in a new term.
+    /// Resets the state when this member becomes the leader of a new term.
     pub(crate) fn begin(&mut self, term: u64) {
         *self = Self {
             term,
@@ -266,7 +269,7 @@ impl Accepted {
         if term != self.term {
             return false;
         }
-        // A start of a member ends every earlier one.
+        // A member's new run supersedes its earlier ones.
         self.seen
             .retain(|(member, other), _| *member != from || *other == boot);
         let seen = self.seen.entry((from, boot)).or_default();

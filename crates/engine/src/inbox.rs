@@ -8,7 +8,7 @@ use crate::Input;
 /// The queue in which an input waits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Priority {
-    /// News from other members and from the disk.
+    /// Events from other members and from the disk.
     Urgent,
     /// Everything that clients, controllers and nodes cause.
     Ordinary,

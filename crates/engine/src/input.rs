@@ -9,11 +9,11 @@ use coracle_store::{Store, Transaction};
 
 use crate::{ActionId, PeerMessage};
 
-/// Which proposal an outcome belongs to; chosen by the driver, never used twice in a run.
+/// Matches an outcome to its proposal. The driver chooses the ID and never reuses it within a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ProposalId(pub u64);
 
-/// How far the two clocks may drift apart between two steps before the driver says
+/// How far the two clocks may drift apart between steps before the driver sends
 /// [`Input::ClockJumped`]. This exceeds clock slewing, and no grace period is shorter.
 pub const CLOCK_DRIFT_MAX: Duration = Duration::from_secs(2);
 
@@ -31,33 +31,33 @@ pub fn clock_jumped(before: Now, now: Now) -> bool {
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum Input {
-    /// Nothing but that time has passed.
+    /// Time has passed.
     Tick,
-    /// A message of another member.
+    /// A message from another member.
     Peer(MemberId, PeerMessage),
     /// Recent messages to a member may be lost.
     Unreachable(MemberId),
-    /// A member's process appears to have ended: its connection broke, and its port is closed.
+    /// A member's process appears to have exited: its connection broke, and its port is closed.
     Gone(MemberId),
     /// A member has started or stopped, or a link has failed or healed: see
     /// [`coracle_raft::Config::quiesce`].
     LinksChanged,
-    /// The state that another member sent with [`crate::Output::SendSnapshot`] is here, complete,
-    /// durable and read.
+    /// A snapshot that another member sent with [`crate::Output::SendSnapshot`] has been fully
+    /// received, persisted and loaded.
     SnapshotReceived {
         /// The sender.
         from: MemberId,
         /// The Raft message that describes the snapshot.
         message: Message,
-        /// The state.
+        /// The snapshot's contents.
         store: Box<Store>,
     },
-    /// A state is complete on another member, or did not get there.
+    /// A snapshot transfer to a member has finished, successfully or not.
     SnapshotSent(MemberId, bool),
-    /// A request is to see everything that was acknowledged before it was made: see
-    /// [`crate::Wait::Read`]. The driver chooses the id, below the highest that there is.
+    /// Starts a linearizable read, which sees every write acknowledged before it: see
+    /// [`crate::Wait::Read`]. The driver chooses the ID, which must be below the maximum.
     Read(ReadId),
-    /// This member, whether it leads or not, asks that another one leads.
+    /// Asks for the leadership to move to the given member. This member need not be the leader.
     TransferLead(MemberId),
     /// This member is about to stop. If it leads, it transfers the leadership where possible.
     HandOver,
@@ -66,11 +66,11 @@ pub enum Input {
     /// How much of the log's reserve is left, from 0 to 100 percent. Below 100 the disk is full:
     /// see [`crate::ProposalOutcome::DiskFull`].
     Reserve(u8),
-    /// A transaction that a request machine prepared. A member that does not lead forwards it.
+    /// A transaction that a request handler prepared. A follower forwards it to the leader.
     Submit(ProposalId, Transaction),
-    /// The answer to a request that [`crate::Output::Prepare`] asked for.
+    /// The response to a request from [`crate::Output::Prepare`].
     Answered(ActionId, Response),
-    /// A node's agent is alive; a member that does not lead tells the leader.
+    /// A node's agent is alive. A follower forwards this to the leader.
     Heartbeat(String),
     /// The monotonic and the wall clock drifted apart by more than [`crate::CLOCK_DRIFT_MAX`] since
     /// the last step: the machine slept, or its clock was set. Nothing counts as missed for that
@@ -79,7 +79,7 @@ pub enum Input {
     /// The answer to [`crate::Output::CheckLinks`]: the members without a connection, and their
     /// names for messages.
     LinksDown(Vec<(MemberId, String)>),
-    /// The snapshot that was asked for last could not be saved: the next one is when the log has
+    /// The last requested snapshot could not be saved. The next attempt waits until the log has
     /// grown again.
     SnapshotFailed,
     /// The snapshot of this index is damaged or missing. If it is the last one, the member saves
@@ -89,7 +89,7 @@ pub enum Input {
     SnapshotSaved {
         /// The index of the last entry in it.
         index: u64,
-        /// Its term.
+        /// The term of that entry.
         term: u64,
     },
 }

@@ -32,8 +32,8 @@ use crate::leader::action::ActionId;
 /// millisecond.
 const RECONCILES_PER_STEP: usize = 8;
 const DECISIONS_PER_STEP: usize = 16;
-/// The inputs that may go before the next slice of a resync, which takes milliseconds. With a slice
-/// for each input, a client's write would wait for most of a new leader's resync.
+/// How many inputs may be handled before the next slice of a resync, which takes milliseconds. With
+/// one slice per input, a client's write would wait for most of a new leader's resync.
 const INPUTS_PER_SLICE: usize = 64;
 /// The scheduler's name in its Events.
 const SCHEDULER: &str = "default-scheduler";
@@ -43,20 +43,20 @@ const SERVER: &str = "system:apiserver";
 const MANAGER: &str = "kube-controller-manager";
 const SCHEDULER_MANAGER: &str = "kube-scheduler";
 const SERVER_MANAGER: &str = "kube-apiserver";
-/// The one controller of Kubernetes whose writes have its own name.
+/// The only Kubernetes controller that writes under its own field manager.
 const ROLE_AGGREGATION: &str = "clusterrole-aggregation-controller";
 
 /// The most requests that the leader has in flight. Further decisions wait for a later step.
 const ACTIONS_IN_FLIGHT_MAX: usize = 2048;
 
-/// How long the leader waits for an answer. A driver ends every request sooner: a proposal takes 30
-/// s at most, and conflicts allow five more of them and 30 s of overtaken runs. After this time,
-/// the request's task must have died.
+/// How long the leader waits for a response. The driver completes every request sooner: a proposal
+/// takes at most 30 s, and conflicts allow five more proposals and 30 s of overtaken runs. After
+/// this time, the request's task must have died.
 const ANSWER_MAX: Duration = Duration::from_mins(5);
 
-/// How many Normal Events of one reason the controllers record at once, and how far apart after
-/// that. The recorder limits only the Events of each object. client-go also drops Events beyond a
-/// queue of 1,000, which a controller drains at 20 requests a second.
+/// The burst size and refill interval for the controllers' Normal Events of one reason. The
+/// recorder itself only limits Events per object. Similarly, client-go drops Events beyond a queue
+/// of 1,000, which drains at 20 requests per second.
 const NOTICES_MAX: u32 = 1000;
 const NOTICE_MILLIS: u64 = 50;
 
@@ -65,7 +65,7 @@ const NOTICE_MILLIS: u64 = 50;
 enum Origin {
     Controller(WorkId),
     Scheduler(Box<Scheduled>),
-    /// With the objects that follow this flight's. A cluster counts as started once its Services
+    /// Holds the objects to create after this flight. A cluster counts as started once its Services
     /// exist, so the order matters.
     Bootstrap(VecDeque<Action>),
     /// No component waits for the result.
@@ -78,11 +78,11 @@ struct Scheduled {
     decision: Decision,
     /// The verb and the target of each action.
     attempts: Vec<(Verb, ObjectKey)>,
-    /// The Events that follow, each with the state of the pod that it is about.
+    /// The Events to record afterward, each with the revision of its pod.
     events: Vec<(SchedulerEvent, Revision)>,
 }
 
-/// The actions of one origin in flight.
+/// A flight: a group of actions from one origin that is being executed.
 #[derive(Debug)]
 struct Flight {
     origin: Origin,
@@ -93,19 +93,19 @@ struct Flight {
     begun: Now,
 }
 
-/// The purpose of an awaited answer.
+/// The purpose of a request that is waiting for its response.
 #[derive(Debug)]
 enum Awaited {
     Action {
         flight: u64,
         index: usize,
     },
-    /// The count of an Event that may be gone.
+    /// An update to the count of an Event, which may have been deleted.
     EventCount(String),
     Event,
 }
 
-/// The leader's own machinery.
+/// The state that a member has only while it is the leader.
 #[derive(Debug)]
 pub(crate) struct Leader {
     manager: Manager,
@@ -122,22 +122,22 @@ pub(crate) struct Leader {
     registry_at: Revision,
     options: Arc<ServerOptions>,
     flights: BTreeMap<u64, Flight>,
-    /// By ids that rise, so the oldest is the first; each with the time at which it is given up.
+    /// The requests in flight and their deadlines. IDs increase, so the oldest comes first.
     awaited: BTreeMap<ActionId, (Instant, Awaited)>,
-    /// The scheduler's decisions that the API server refused, until the next step reports them.
+    /// The scheduler's decisions that the API server rejected, until the next step reports them.
     refused: Vec<(Decision, Failure)>,
     next_flight: u64,
     next_action: u64,
     /// There may be more to do than the last step's budget allowed.
     more: bool,
-    /// The inputs that may still go before the next slice of a resync.
+    /// How many more inputs may be handled before the next slice of a resync.
     inputs_first: usize,
     out: Vec<(ActionId, Request)>,
 }
 
 impl Leader {
-    /// A new leader, which checks every object once. `first_action` keeps ids apart from an earlier
-    /// lead's.
+    /// Creates a leader, which starts by reconciling every object. `first_action` keeps its IDs
+    /// distinct from those of an earlier term.
     pub(crate) fn new(
         manager: Manager,
         view: &View,
@@ -175,7 +175,7 @@ impl Leader {
         leader
     }
 
-    /// The id that the next leader of this member begins with.
+    /// The first action ID for this member's next term as leader.
     pub(crate) fn next_action(&self) -> u64 {
         self.next_action
     }
@@ -184,7 +184,7 @@ impl Leader {
         &self.manager
     }
 
-    /// Takes note of a change.
+    /// Passes a change to the controllers and the scheduler.
     pub(crate) fn observe(&mut self, view: &View, change: &Change) {
         self.manager.observe(view, change);
         if self.options.components.controllers {
@@ -192,7 +192,7 @@ impl Leader {
         }
     }
 
-    /// A node's agent is alive.
+    /// Records that a node's agent is alive.
     pub(crate) fn heartbeat(&mut self, node: &str, now: Now) {
         self.manager.heartbeat(node, now);
     }
@@ -203,7 +203,7 @@ impl Leader {
         self.more = true;
     }
 
-    /// Takes the answer to a request.
+    /// Handles the response to a request.
     pub(crate) fn answered(&mut self, id: ActionId, response: &Response, now: Now) {
         match self.awaited.remove(&id).map(|(_, awaited)| awaited) {
             Some(Awaited::Action { flight, index }) => {
@@ -217,6 +217,7 @@ impl Leader {
                 self.advance(flight, now);
             }
             Some(Awaited::EventCount(name)) if !response.is_success() => {
+                // Forget the Event, so that its next occurrence creates a new one.
                 self.recorder.forget(&name);
                 self.series.forget(&name);
             }
@@ -224,8 +225,7 @@ impl Leader {
         }
     }
 
-    /// Gives up on answers that never come: their keys fail, and are tried again like any that
-    /// failed.
+    /// Times out requests that got no response. Their keys fail and are retried as usual.
     fn expire(&mut self, now: Now) {
         while let Some((id, _)) = self
             .awaited
@@ -243,7 +243,7 @@ impl Leader {
         }
     }
 
-    /// Does a slice of the work and returns the requests that come of it.
+    /// Does a limited slice of work and returns the resulting requests.
     pub(crate) fn run(&mut self, view: &View, now: Now) -> Vec<(ActionId, Request)> {
         if self.registry_at != view.revision() {
             self.registry = view.registry();
@@ -284,8 +284,8 @@ impl Leader {
         std::mem::take(&mut self.out)
     }
 
-    /// [`Self::run`] after an input. During a resync it leaves most slices to ticks, which a driver
-    /// gives when no input waits.
+    /// Calls [`Self::run`] after an input. During a resync, most slices are left to ticks, which
+    /// the driver sends when no input is waiting.
     pub(crate) fn run_after_input(&mut self, view: &View, now: Now) -> Vec<(ActionId, Request)> {
         let Some(left) = self.inputs_first.checked_sub(1) else {
             return self.run(view, now);
@@ -298,7 +298,7 @@ impl Leader {
         self.manager.is_resyncing() || self.scheduler.is_resyncing()
     }
 
-    /// When [`Self::run`] has something to do; the origin means at once.
+    /// Returns when [`Self::run`] next has work. `Instant::ZERO` means immediately.
     pub(crate) fn next_wakeup(&self) -> Option<Instant> {
         let given_up = self.awaited.first_key_value().map(|(_, (until, _))| *until);
         if self.awaited.len() >= ACTIONS_IN_FLIGHT_MAX {
@@ -382,7 +382,7 @@ impl Leader {
         );
     }
 
-    /// Gives the pod the Event and the condition about a refused decision.
+    /// Reports a rejected decision in an Event and in the pod's condition.
     fn report(&mut self, decision: &Decision, failure: &Failure, view: &View, now: Now) {
         let Some(pod) = view.object(decision.pod()) else {
             return;
@@ -395,7 +395,7 @@ impl Leader {
         self.record_series(&event, pod.revision(), now, now);
     }
 
-    /// Creates the first missing objects, as far as they are of one resource.
+    /// Creates the leading run of missing objects that belong to the same resource.
     fn bootstrap(&mut self, mut missing: VecDeque<Action>, now: Now) {
         let Some(resource) = missing.front().map(|first| first.target().resource.clone()) else {
             return;
@@ -434,6 +434,7 @@ impl Leader {
             };
             let user = flight.user;
             let decided = flight.begun;
+            // Events are best effort, so other actions never wait for them.
             if let Action::Event(record) = &action {
                 flight.execution.answered(index, Ok(()));
                 self.record(user, record, decided, now);
@@ -572,7 +573,7 @@ impl Leader {
         self.scheduler
             .finished(now, decision.pod(), failures.is_empty());
         for (event, revision) in events {
-            // A Normal Event reports a binding or a deletion, which must have happened.
+            // A Normal Event reports a binding or a deletion, so record it only if that succeeded.
             if event.event_type == EventType::Warning
                 || failures.iter().all(|failure| failure.target != event.pod)
             {

@@ -1,8 +1,8 @@
-//! `ControlPlane` and `NodeAgent` composed, behind closed `Input` and `Output` enums.
+//! Composes `ControlPlane` and `NodeAgent` behind closed `Input` and `Output` enums.
 //!
-//! The engine only routes: consensus decides in `raft`, state lives in `store`, semantics in
-//! `apiserver`, decisions in `controllers`, `scheduler` and `node`. It reads no clock and does no
-//! IO: a driver (or a simulator) does things.
+//! The engine only routes. Consensus is in `raft`, state in `store`, API semantics in `apiserver`,
+//! and decisions in `controllers`, `scheduler` and `node`. The engine reads no clock and does no
+//! I/O, which is left to a driver or the simulator.
 
 mod bootstrap;
 mod cluster_record;

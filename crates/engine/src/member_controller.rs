@@ -43,9 +43,10 @@ pub use self::volume_moves::{MoveCall, VolumeMoves};
 
 use crate::{MemberRecord, Wants};
 
-/// The ready nodes of a cluster's members with their runtimes, by member id. It reads no fake node.
+/// Returns the members' ready nodes with their runtimes, ordered by member ID. Fake nodes are not
+/// read.
 ///
-/// A cluster that cannot have a second member has no list of members, so `own` counts in any case.
+/// `own` is always considered, because a cluster that can only have one member has no member list.
 pub fn ready_nodes(view: &View, own: &str) -> Vec<(String, NodeRuntimes)> {
     let ready = |name: String| {
         let runtimes = NodeRuntimes::of(view.object(&ObjectKey::new(NODES, "", &name))?)?;
@@ -57,7 +58,8 @@ pub fn ready_nodes(view: &View, own: &str) -> Vec<(String, NodeRuntimes)> {
         .collect()
 }
 
-/// The same without workers. Only their copies of an image count, because a worker may lie.
+/// Like [`ready_nodes`], but without workers. A worker may lie, so its copies of an image do not
+/// count.
 pub fn trusted_nodes(view: &View, own: &str) -> Vec<(String, NodeRuntimes)> {
     let workers = workers(view);
     ready_nodes(view, own)
@@ -91,7 +93,8 @@ fn is_ready(view: &View, node: &str) -> bool {
         .is_some_and(|node| Node(&node).is_ready())
 }
 
-/// The request that deletes this pod with its grace period, and no successor of the same name.
+/// Builds a graceful deletion of this pod. The UID precondition spares a successor with the same
+/// name.
 fn deletion_of(pod: &Object, user: &str) -> Request {
     let path = format!(
         "/api/v1/namespaces/{}/pods/{}",
@@ -107,7 +110,6 @@ fn deletion_of(pod: &Object, user: &str) -> Request {
 pub struct Context<'a> {
     /// The member's newest state.
     pub view: &'a View,
-    /// The time.
     pub now: Now,
     /// Whether the member leads.
     pub leads: bool,
@@ -118,12 +120,12 @@ pub struct Context<'a> {
 pub trait MemberController: Sized + Send + 'static {
     /// The name in metrics and spans.
     const NAME: &'static str;
-    /// The IO that it asks of the driver, beside requests to the API.
+    /// The I/O that the controller asks the driver for, other than API requests.
     type Call: Send;
     /// The result of a call.
     type Answer: Send;
 
-    /// The watches that wake it.
+    /// The watches that trigger a reconcile.
     fn watches() -> Vec<Watch>;
 
     /// The first step for a key; the object may be gone.
@@ -135,7 +137,7 @@ pub trait MemberController: Sized + Send + 'static {
 enum Requeue {
     OnChange,
     After(Duration),
-    /// The same, but even a watch must wait for `rest`.
+    /// Like `After`, but even a watch event must wait for `rest`.
     Paced {
         rest: Duration,
         after: Duration,

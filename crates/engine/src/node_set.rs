@@ -1,8 +1,8 @@
 //! The nodes of one process: their agents, the feed of their objects, their Events, and the fake
 //! nodes of a leader.
 //!
-//! The set decides which agent hears what and when. Its driver carries outputs to runtimes, the API
-//! server and the brain.
+//! The set decides which agent gets which input, and when. Its driver delivers the outputs to the
+//! runtimes, the API server and the control loop.
 
 mod adoption;
 mod events;
@@ -31,64 +31,64 @@ use fake::FakeNode;
 
 pub use adoption::FAKE_CAPACITY;
 
-/// The most inputs that agents get between two checks of their timers.
+/// The maximum number of inputs between two checks of the agents' timers.
 const TURNS_MAX: usize = 64;
-/// The most rounds of immediate answers from a fake runtime before its agent gets its tick.
+/// The maximum number of rounds of immediate events from a fake runtime before its agent gets a
+/// tick.
 const ANSWERS_MAX: usize = 16;
-/// How many events of runtimes are kept for nodes that have not joined yet.
+/// The maximum number of runtime events kept for nodes that have not joined yet.
 const EARLY_MAX: usize = 64;
 
 /// An input of [`NodeSet::step`].
 #[derive(Debug)]
 pub enum NodeSetInput {
-    /// Nothing but that time has passed.
+    /// Time has passed.
     Tick,
-    /// The agent of a node with a real runtime joins. It hears of no object before [`Self::List`].
+    /// Adds the agent of a node with a real runtime. It gets no objects before [`Self::List`].
     Join(Box<NodeAgent>),
     /// A node gets a full listing, because it is new or may have missed changes. No view may be
     /// older than an earlier one.
     List(Arc<str>, View),
     /// The newest view, whenever it changes and when [`NodeSet::wants_view`] says so.
     View {
-        /// The view.
         view: View,
         /// Whether the member leads. Only the leader runs fake nodes, so each has one agent.
         leads: bool,
     },
     /// An input for one agent: from its runtime, its disk or its machine.
     Agent(Arc<str>, Input),
-    /// The answer to [`NodeSetOutput::Request`].
+    /// The response to [`NodeSetOutput::Request`].
     Answer(Arc<str>, NodeRequest, Response),
-    /// A test kills a container behind the back of its node's agent. A set without that node
-    /// ignores it.
+    /// Kills a container without its agent's knowledge, for tests. Ignored if the set lacks that
+    /// node.
     Kill(Arc<str>, ContainerId),
 }
 
 /// An output of [`NodeSet::step`], for one node.
 #[derive(Debug)]
 pub enum NodeSetOutput {
-    /// Take this through the API server, and tell [`NodeSetInput::Answer`], also after a failure.
+    /// Send this to the API server, and reply with [`NodeSetInput::Answer`] even if it fails.
     Request(NodeRequest, Request),
     /// A command for the node's real runtime.
     Runtime(RuntimeCommand),
-    /// Save this, and tell the agent [`Input::CheckpointSaved`].
+    /// Save this checkpoint, and then send the agent [`Input::CheckpointSaved`].
     Checkpoint(Checkpoint),
     /// Give the control plane [`crate::Input::Heartbeat`]. A fake node that still waits for its
     /// agent has no measurements.
     Heartbeat(Option<Heartbeat>),
-    /// A pod has this address from now on, or (`None`) no pod has.
+    /// The pod that now has this address, or `None` if the address is free.
     Route(IpAddr, Option<Uid>),
-    /// A pod of a real node exists, so its logs stay.
+    /// A pod of a real node exists, so its logs must be kept.
     PodExists(Uid),
     /// A pod of a real node is deleted.
     PodDeleted(Uid),
-    /// A real node has heard of all its pods.
+    /// A real node has received all its pods.
     Listed,
-    /// The node has left the set, and these addresses of its pods lead nowhere.
+    /// The node has left the set, so the routes to these pod addresses must be removed.
     Left(BTreeSet<IpAddr>),
 }
 
-/// Which request of a node an answer belongs to.
+/// Matches a response to a node's request.
 #[derive(Clone, Debug)]
 pub struct NodeRequest(Requester);
 
@@ -105,10 +105,10 @@ struct Node {
     agent: NodeAgent,
     /// The runtime of a fake node. Deleting its Node removes the agent.
     fake: Option<FakeNode>,
-    /// The addresses of its pods.
+    /// The addresses of the node's pods.
     addresses: BTreeSet<IpAddr>,
     events: EventQueue,
-    /// Its entry in the timers.
+    /// The node's deadline in the timers.
     due: Option<Instant>,
 }
 
@@ -118,7 +118,7 @@ pub struct NodeSet {
     nodes: BTreeMap<Arc<str>, Box<Node>>,
     feed: NodeFeed,
     adoption: Adoption,
-    /// One recorder serves all nodes, so that its bound holds for the process.
+    /// One recorder serves all nodes, so that its limit applies to the whole process.
     recorder: EventRecorder,
     event_budget: EventBudget,
     /// Events that runtimes sent before their nodes joined. A runtime starts first, and reports a
@@ -156,7 +156,7 @@ impl NodeSet {
         }
     }
 
-    /// When the next step has something to do without any other input.
+    /// Returns when the next step is due if no other input arrives.
     pub fn next_wakeup(&self) -> Option<Instant> {
         if self.adoption.needs_tick() {
             Some(Instant::ZERO)
@@ -167,8 +167,8 @@ impl NodeSet {
 
     /// Whether [`NodeSetInput::View`] must come before other inputs, even with an unchanged view.
     ///
-    /// Waiting fake nodes and pods have room, or a stream of inputs would hide changes until the
-    /// watch window has lost them.
+    /// That is the case when waiting fake nodes or pods can start. It also keeps a stream of inputs
+    /// from hiding changes until they have left the watch window.
     pub fn wants_view(&self) -> bool {
         self.turns >= TURNS_MAX || self.adoption.can_start()
     }
@@ -184,7 +184,7 @@ impl NodeSet {
         Some(self.nodes.get(node)?.fake.as_ref()?.running())
     }
 
-    /// One step. It never waits. Each output comes with the name of its node.
+    /// Processes one input without blocking. Each output comes with the name of its node.
     pub fn step(
         &mut self,
         now: Now,
@@ -237,7 +237,7 @@ impl NodeSet {
         self.nodes.get(node)?.agent.final_checkpoint(now)
     }
 
-    /// Ends the set, and returns each node with the addresses of its pods.
+    /// Consumes the set, and returns each node with the addresses of its pods.
     pub fn into_routes(self) -> impl Iterator<Item = (Arc<str>, BTreeSet<IpAddr>)> {
         self.nodes
             .into_iter()
@@ -281,7 +281,7 @@ impl NodeSet {
         }
     }
 
-    /// Tells a real node everything, and that this was everything. The feed must be at `view`.
+    /// Sends a real node a full listing, followed by `Synced`. The feed must be at `view`.
     fn list(&mut self, name: &Arc<str>, view: &View) {
         self.step_agent(name, Input::Listing);
         for event in self.feed.add(view, name) {
@@ -375,8 +375,8 @@ impl NodeSet {
     fn tick(&mut self) {
         self.turns = 0;
         self.adoption.starts = 0;
-        // Wakes each agent once. An agent that is due again waits until other inputs have had their
-        // turn.
+        // Collect first, so that each agent wakes only once. An agent that is due again waits until
+        // other inputs have had their turn.
         let due: Vec<Arc<str>> = std::iter::from_fn(|| self.timers.pop(self.now.mono)).collect();
         for name in due {
             if let Some(node) = self.nodes.get_mut(&name) {
@@ -453,7 +453,8 @@ impl NodeSet {
         .into_iter()
         .flatten()
         .min();
-        // A starting pod takes many steps, and each leaves its agent due at once.
+        // Skip redundant timer updates. A starting pod takes many steps, and each leaves its agent
+        // due immediately.
         let from_now = |due: Option<Instant>| due.map(|due| due.max(now.mono));
         if from_now(due) == from_now(node.due) {
             return;

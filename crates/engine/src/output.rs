@@ -9,13 +9,13 @@ use crate::{ActionId, PeerMessage, ProposalId};
 /// The outcome of a proposal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ProposalOutcome {
-    /// The transaction reached apply, which accepted or refused it.
+    /// The transaction was committed, and the store accepted or rejected it.
     Applied(Result<Applied, Refused>),
     /// There is no leader, or the leader changed before the proposal was applied. The proposal will
     /// never take effect. It can be tried again.
     NotLeader,
-    /// Too much waits here already, or this member's disk does not answer: nothing was done, and
-    /// nothing will be. It can be tried again later, or at another member.
+    /// Too many proposals are waiting, or this member's disk is unresponsive. The proposal will
+    /// never take effect. It can be retried later, or on another member.
     Busy,
     /// This member's disk is full, and the log keeps its reserve for deletions and small updates.
     /// The proposal will never take effect.
@@ -28,38 +28,36 @@ pub enum ProposalOutcome {
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum Output {
-    /// Write this batch, atomically, and tell [`crate::Input::Persisted`].
+    /// Write this batch atomically, and then send [`crate::Input::Persisted`].
     Persist(PersistId, WalBatch),
     /// Send this to another member, once everything up to `after` is durable.
     Send {
-        /// The receiver.
         to: MemberId,
-        /// The message.
         message: PeerMessage,
         /// The batch that must be durable first.
         after: Option<PersistId>,
     },
-    /// Move the state of this snapshot, which was saved last, to another member: there `message`
-    /// comes with it in [`crate::Input::SnapshotReceived`]. Then tell
-    /// [`crate::Input::SnapshotSent`] here, also after a failure.
+    /// Transfer the latest snapshot to another member, which gets it with `message` in
+    /// [`crate::Input::SnapshotReceived`]. Then send [`crate::Input::SnapshotSent`] here, even if
+    /// the transfer failed.
     SendSnapshot {
-        /// The receiver.
         to: MemberId,
         /// The Raft message that describes the snapshot.
         message: Message,
-        /// Which one.
+        /// The snapshot's position in the log.
         mark: SnapshotMark,
     },
-    /// The state is now the one that came with [`crate::Input::SnapshotReceived`]. The batch that
-    /// names it follows.
+    /// The snapshot from [`crate::Input::SnapshotReceived`] has replaced the store. The batch that
+    /// records it follows.
     Installed(SnapshotMark),
-    /// This read can be answered from the view: it has everything that was acknowledged before the
-    /// read was asked for.
+    /// This read can now be served from the view, which has every write acknowledged before the
+    /// read started.
     Readable(ReadId),
-    /// The read failed: no leader answered in time, or too many reads wait. The answer is 504.
+    /// The read failed, because no leader responded in time or too many reads are waiting. The
+    /// client gets 504.
     Unreadable(ReadId),
-    /// Tell in [`crate::Input::LinksDown`] which of these members have no connection. A driver
-    /// without connections need not answer.
+    /// Report in [`crate::Input::LinksDown`] which of these members have no connection. A driver
+    /// without connections need not reply.
     CheckLinks(Vec<MemberId>),
     /// The leader has changed, as far as this member knows.
     Leader(Option<MemberId>),
@@ -67,34 +65,31 @@ pub enum Output {
     Membership(Membership),
     /// This member was removed from the cluster: it can stop.
     Removed,
-    /// The cluster's feature level exceeds this program's. The member must stop and needs a newer
-    /// program.
+    /// The cluster's feature level exceeds this binary's. The member must stop and be upgraded.
     Outdated {
         /// The cluster's feature level.
         cluster: u32,
-        /// The program's.
+        /// This binary's feature level.
         own: u32,
     },
-    /// A proposal's outcome; the view has it already.
+    /// A proposal's outcome, which the view already reflects.
     Outcome(ProposalId, ProposalOutcome),
-    /// Take this request through the API server, with `term` in every transaction that comes of it,
-    /// and tell [`crate::Input::Answered`].
+    /// Run this request through the API server, with `term` in every resulting transaction, and
+    /// then send [`crate::Input::Answered`].
     Prepare {
-        /// To be given back with the answer.
+        /// The ID to return with the response.
         id: ActionId,
-        /// The term of the lead that wants it: in any other its transactions are refused.
+        /// The leader's term. The request's transactions are rejected in any other term.
         term: u64,
-        /// The request.
         request: Request,
     },
-    /// Save the state at this index: encode the view elsewhere, make it durable, and tell
-    /// [`crate::Input::SnapshotSaved`].
+    /// Save a snapshot at this index: encode the view off the control loop, persist it, and then
+    /// send [`crate::Input::SnapshotSaved`].
     SaveSnapshot {
-        /// The index of the last entry in it.
+        /// The index of the last entry in the snapshot.
         index: u64,
-        /// Its term.
+        /// The term of that entry.
         term: u64,
-        /// The state.
         view: View,
     },
 }

@@ -1,16 +1,16 @@
 //! The messages between members and their encoding: Raft's messages, and requests to the leader.
 //!
-//! Plain data. A member is known by its connection, so no message names its sender.
+//! Messages are plain data. The connection identifies the sender, so no message names it.
 
 use coracle_base::wire::{self, Damage};
 use coracle_raft::{MemberId, Message};
 use coracle_store::Transaction;
 use serde::{Deserialize, Serialize};
 
-/// The version of [`PeerMessage`] with all types in it.
+/// The format version of [`PeerMessage`] and all the types that it contains.
 const FORMAT: u8 = 2;
-/// The longest message: an entry of one transaction is as large as a request's body, and others are
-/// cut before.
+/// The size limit of a message. An entry with one transaction can be as large as a request body,
+/// and larger batches are split.
 pub const PEER_MESSAGE_BYTES_MAX: usize = 16 << 20;
 /// How many transactions one message forwards, and how many heartbeats it carries.
 pub(crate) const FORWARDED_MAX: usize = 4096;
@@ -22,21 +22,21 @@ const NODE_NAME_BYTES_MAX: usize = 253;
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum PeerMessage {
-    /// Consensus.
+    /// A Raft message.
     Raft(Message),
     /// Only for the leader of `term`: transactions that another member prepared.
     Forward {
-        /// The term whose leader is meant. In any other nothing is done.
+        /// The term of the intended leader. The transactions are not executed in any other term.
         term: u64,
-        /// Which start of the sender this is.
+        /// Identifies the sender's current run.
         boot: u64,
-        /// The transactions, each with a number that the sender uses once in this start.
+        /// The transactions, each with a sequence number that is unique within this run.
         transactions: Vec<(u64, Transaction)>,
     },
-    /// Where forwarded transactions stand in the log. Their outcomes follow when that index is
+    /// The log position of forwarded transactions. Their outcomes are known once that index is
     /// applied.
     Forwarded {
-        /// The start of the receiver that forwarded them.
+        /// Identifies the run of the receiver that forwarded them.
         boot: u64,
         /// The entry's term.
         term: u64,
@@ -47,25 +47,22 @@ pub enum PeerMessage {
     },
     /// Forwarded transactions that are not, and never will be, in the log.
     Declined {
-        /// The start of the receiver that forwarded them.
+        /// Identifies the run of the receiver that forwarded them.
         boot: u64,
-        /// Their numbers.
+        /// The transactions' sequence numbers.
         numbers: Vec<u64>,
     },
-    /// To all members: the agents of these nodes are alive. Without any, to voters: am I still one
-    /// of you?
-    Heartbeat {
-        /// The nodes' names.
-        nodes: Vec<String>,
-    },
+    /// Tells all members that these nodes' agents are alive. An empty list asks the voters whether
+    /// the sender is still a member.
+    Heartbeat { nodes: Vec<String> },
     /// To the leader: transfer the leadership to this member.
     TransferLead(MemberId),
-    /// The receiver was removed from the cluster, and may not have heard of it.
+    /// The receiver was removed from the cluster, and may not know it yet.
     Removed,
 }
 
 impl PeerMessage {
-    /// The bytes that travel, with a format version.
+    /// Encodes the message for the wire, with a format version.
     pub fn encode(&self) -> Vec<u8> {
         wire::encode(&(FORMAT, self))
     }
@@ -74,7 +71,7 @@ impl PeerMessage {
     ///
     /// # Errors
     ///
-    /// On damaged bytes, on those of another version, and beyond the bounds of this module.
+    /// Fails if the bytes are corrupt, have another version, or exceed this module's limits.
     pub fn decode(bytes: &[u8]) -> Result<Self, Damage> {
         if bytes.len() > PEER_MESSAGE_BYTES_MAX {
             return Err(format!("{} bytes are more than a message may have", bytes.len()).into());

@@ -1,4 +1,4 @@
-//! Notices that a member reaches no majority, so that it can tell its clients at once.
+//! Detects that a member cannot reach a majority, so that it can fail requests immediately.
 //!
 //! Otherwise each request would time out waiting for a leader, and a laptop's owner could not see
 //! its running pods.
@@ -14,19 +14,19 @@ use coracle_raft::MemberId;
 const CHECK_EVERY: Duration = Duration::from_millis(150);
 /// How often a member with a leader checks its link to the leader.
 const LED_CHECK_EVERY: Duration = Duration::from_millis(500);
-/// How many checks in a row find no majority before requests are refused: an election in a healthy
-/// group takes less.
+/// How many consecutive checks must find no majority before requests are rejected. An election in a
+/// healthy group takes less time.
 const CHECKS: u32 = 4;
 
-/// The state of a member that reaches no majority of the voters. Its text names the voters that do
-/// not answer.
+/// The state of a member that cannot reach a majority of the voters. Its message names the
+/// unresponsive voters.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QuorumLoss {
     missing: Arc<[String]>,
 }
 
 impl QuorumLoss {
-    /// The loss of the members with these names.
+    /// Creates the state from the names of the unresponsive members.
     pub fn without(names: impl IntoIterator<Item = String>) -> Self {
         Self {
             missing: names.into_iter().collect(),
@@ -71,8 +71,8 @@ impl QuorumMonitor {
         self.due
     }
 
-    /// Takes the group after a step. Returns the members whose links the driver must check, if a
-    /// check is due.
+    /// Updates the monitor after a step. Returns the members whose links the driver must check, if
+    /// a check is due.
     pub(crate) fn step(
         &mut self,
         now: Instant,
@@ -85,7 +85,8 @@ impl QuorumMonitor {
             self.voters = voters.to_vec();
             self.due =
                 (leader != Some(me) && voters.iter().any(|voter| *voter != me)).then_some(now);
-            // A request that follows the new leader's first state must not meet the old verdict.
+            // Reset immediately, so that requests made after a new leader appears are not rejected
+            // by the old verdict.
             if leader.is_some() || self.due.is_none() {
                 self.failed = 0;
                 self.loss = None;
@@ -104,13 +105,14 @@ impl QuorumMonitor {
         )
     }
 
-    /// Takes the members without a link, and their names. Returns whether this check made the loss
-    /// certain.
+    /// Records the members without a link, and their names. Returns whether this check confirmed
+    /// the loss of the quorum.
     pub(crate) fn checked(&mut self, now: Instant, mut down: Vec<(MemberId, String)>) -> bool {
         let Some(due) = &mut self.due else {
             return false;
         };
-        // A learner starts no election, so it keeps a lost leader. Only the link shows the loss.
+        // A learner never starts an election, so it keeps a lost leader. Only the link reveals the
+        // loss.
         let is_led = self
             .leader
             .is_some_and(|leader| down.iter().all(|(member, _)| *member != leader));

@@ -1,5 +1,5 @@
-//! What a member may answer from its own state, and which requests must first pass the read
-//! barrier.
+//! Decides which requests a member may answer from its own state, and which must first pass the
+//! read barrier.
 
 use coracle_api::{Method, Request};
 use coracle_apiserver::ServerOptions;
@@ -33,7 +33,8 @@ impl Readiness {
     }
 }
 
-/// What a driver has published of its [`crate::ControlPlane`]. Each call returns the newest value.
+/// The state that a driver has published for its [`crate::ControlPlane`]. Each call returns the
+/// newest value.
 ///
 /// The driver publishes a view before the readiness that describes it, and the machines read the
 /// readiness first.
@@ -57,7 +58,7 @@ pub(crate) enum Barrier {
     /// Before the request runs.
     First,
     /// The request first runs on any view. If it yields one transaction, the preconditions check
-    /// its assumptions at its position in the log. After a refusal it runs on a view that includes
+    /// its assumptions at its position in the log. After a conflict it runs on a view that includes
     /// that position. Any other result is dropped, and the request runs again behind the barrier.
     ///
     /// Inputs outside the preconditions (roles, limits, a custom kind's schema) may be as old as

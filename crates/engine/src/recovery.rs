@@ -1,5 +1,5 @@
-//! A cluster that begins again with one member: from a backup, or from a survivor's data when the
-//! majority is lost for good.
+//! Restarts a cluster with a single member: from a backup, or from a survivor's data when the
+//! majority is permanently lost.
 //!
 //! Both compute the new state in memory. The driver writes it while no process uses the data.
 
@@ -11,8 +11,8 @@ use coracle_store::{CodecError, Entry, Store, StoreOptions, Transaction, View};
 use crate::membership::removed_node;
 use crate::{ClusterRecord, MemberRecord, Restored, Wants};
 
-/// How far the revision jumps. No cluster writes this much between a backup and its loss, so no
-/// client sees time go back.
+/// How far the revision jumps. No cluster writes this much between a backup and its loss, so
+/// clients never see the revision decrease.
 const REVISION_JUMP: u64 = 1_000_000_000;
 /// The id of a restored cluster's member.
 pub const FIRST_MEMBER: MemberId = MemberId(1);
@@ -69,7 +69,7 @@ pub fn last_entry(log: &coracle_raft::Restored) -> SnapshotMark {
     })
 }
 
-/// Makes the member `id` the only full member of a new `incarnation`, which must be a random text.
+/// Makes member `id` the only full member of a new `incarnation`, which must be a random string.
 ///
 /// It applies the whole log, because the cluster may have acknowledged entries beyond the
 /// survivor's commit index.
@@ -191,11 +191,11 @@ fn mark_unlisted_nodes(view: &View) -> Transaction {
     }
 }
 
-/// Begins a new incarnation of the cluster with `survivor`. The caller has removed every other full
+/// Starts a new incarnation of the cluster with `survivor`. The caller has removed every other full
 /// member.
 ///
-/// All earlier revisions count as compacted, so clients list again. A list of members that is empty
-/// stays so.
+/// All earlier revisions count as compacted, so clients list again. An empty member list stays
+/// empty.
 fn found_anew(store: &mut Store, term: u64, survivor: &MemberRecord, incarnation: &str) {
     let view = store.view();
     let mut transactions = Vec::new();
@@ -287,7 +287,7 @@ mod tests {
         view.at(before).unwrap_err();
         view.changes_after(&MEMBERS, before).unwrap_err();
         assert_eq!(view.changes_after(&MEMBERS, view.revision()).unwrap(), []);
-        // And again from there: no revision is used twice.
+        // Recover a second time, and check that no revision is reused.
         found_anew(&mut store, 3, &record(1, Wants::Voter), "b");
         assert!(store.view().revision() > Revision(view.revision().0 + REVISION_JUMP));
     }

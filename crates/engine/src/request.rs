@@ -1,5 +1,5 @@
-//! The path of a request through a member: the read barrier, the API server, and the proposals that
-//! come of it.
+//! The path of a request through a member: the read barrier, the API server, and the resulting
+//! proposals.
 //!
 //! Every driver steps a [`RequestHandler`] for each request, on any thread. The handler decides,
 //! and the driver only waits.
@@ -31,7 +31,7 @@ const REVISION_WAIT: Duration = Duration::from_secs(3);
 /// The API server's final result for a request.
 #[derive(Debug)]
 pub enum Answer {
-    /// A whole response.
+    /// A complete response.
     Response(Response),
     /// A large list, written as it is sent.
     List(Box<Listing>),
@@ -42,7 +42,7 @@ pub enum Answer {
 }
 
 impl Answer {
-    /// The whole response, for a caller that takes no stream. A stream becomes 400.
+    /// Converts the result for a caller that cannot handle streams. A stream becomes a 400.
     pub fn into_response(self) -> Response {
         match self {
             Self::Response(response) => response,
@@ -57,15 +57,16 @@ impl Answer {
 /// What the driver does next for a request.
 #[derive(Debug)]
 pub enum Step {
-    /// The request is over.
+    /// The request has finished.
     Done(Answer),
     /// Wait for the member, and resume the handler with the result.
     Wait(Wait),
-    /// Ask the world, and resume the handler with [`Waited::Called`] or [`Waited::Webhooks`].
+    /// Make an external call, and resume the handler with [`Waited::Called`] or
+    /// [`Waited::Webhooks`].
     Call(Callout),
 }
 
-/// On whose behalf a request runs. That decides under which condition its writes commit.
+/// On whose behalf a request runs, which determines the condition under which its writes commit.
 #[derive(Clone, Debug)]
 pub enum Requester {
     /// A caller with nothing to revoke, such as a node, the embedding program or an anonymous
@@ -89,19 +90,19 @@ impl Requester {
     }
 }
 
-/// One request on its way through a member.
+/// The state machine that handles one request.
 #[derive(Debug)]
 pub struct RequestHandler {
     machine: RequestMachine,
     requester: Requester,
     /// Whether a member without a majority may answer from its last state.
     accepts_stale: bool,
-    /// The transaction under way.
+    /// The transaction in flight.
     proposal: Option<Proposal>,
 }
 
 impl RequestHandler {
-    /// Starts a request. `rng` gives uids and generated names.
+    /// Starts a request. `rng` provides UIDs and generated names.
     pub fn start(
         member: &impl KeyHolder,
         (options, heartbeats): (&Arc<ServerOptions>, &Heartbeats),
@@ -110,7 +111,7 @@ impl RequestHandler {
         requester: Requester,
         rng: Rng,
     ) -> (Self, Step) {
-        // A leader's view is current, and apply refuses the transactions of a past term.
+        // A leader's view is current, and the store rejects the transactions of a past term.
         let barrier = if requester.term().is_some() {
             Barrier::Never
         } else {
@@ -133,6 +134,8 @@ impl RequestHandler {
         }
         let next = handler.machine.advance(&member.view(), now, Resume::Start);
         let step = match again {
+            // Without a transaction, no precondition validates the possibly stale view. Start over
+            // behind the barrier.
             Some(request) if !matches!(next, Next::Propose(_)) => {
                 handler.machine = new(request);
                 Step::Wait(Wait::Read)
@@ -143,12 +146,12 @@ impl RequestHandler {
         (handler, step)
     }
 
-    /// Takes the result of the last step.
+    /// Resumes the request with the result of the last step.
     ///
     /// # Panics
     ///
-    /// After [`Step::Done`], or with a result that the last step did not ask for: that is a defect
-    /// of the driver.
+    /// Panics after [`Step::Done`], or on a result that the last step did not ask for. Both are
+    /// bugs in the driver.
     pub fn resume(&mut self, member: &impl KeyHolder, now: Now, waited: Waited) -> Step {
         let step = self.next_step(member, now, waited);
         self.guard(member, step)
@@ -264,8 +267,8 @@ impl RequestHandler {
         }
     }
 
-    /// Answers a person's read from the last state, with a warning. `None`: the request is no such
-    /// read, or needs more than the state.
+    /// Answers a person's read from the last known state, with a warning. Returns `None` for any
+    /// other request, or one that needs more than the state.
     fn answer_from_last(&mut self, member: &impl Published, now: Now) -> Option<Answer> {
         let loss = member.quorum_loss().filter(|_| self.accepts_stale)?;
         self.machine
@@ -276,7 +279,8 @@ impl RequestHandler {
         {
             Next::Respond(response) => Some(Answer::Response(response)),
             Next::List(listing) => Some(Answer::List(listing)),
-            // A command in a pod is no read, though newer clients ask for it with GET.
+            // Only logs are allowed. Exec is not a read, although newer clients request it with
+            // GET.
             Next::Tunnel(log @ TunnelSpec::Log { .. }) => Some(Answer::Tunnel(log)),
             _ => None,
         }

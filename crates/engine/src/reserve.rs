@@ -1,7 +1,7 @@
 //! Which transactions may use the log's reserve while the disk is full.
 //!
-//! Deletions free the disk, so they come first. The rule reads only the transaction, and so it
-//! holds for clients and controllers alike.
+//! Deletions free disk space, so they have priority. The rule ignores who made the request, so it
+//! applies to clients and controllers alike.
 
 use coracle_api::cluster::settings::SETTINGS;
 use coracle_api::resources::{JOBS, NAMESPACES, NODES, PERSISTENT_VOLUMES, PODS};
@@ -9,8 +9,8 @@ use coracle_store::{Transaction, View, Write};
 
 use crate::{CLUSTERS, MEMBERS};
 
-/// The most bytes of ordinary updates in a transaction on a full disk: enough for a pod's status,
-/// or to scale a workload down.
+/// The size limit of a transaction's ordinary updates on a full disk. It is enough for a pod's
+/// status, or to scale a workload down.
 const UPDATE_BYTES_MAX: usize = 16 << 10;
 /// The part of the reserve that only essential writes may use, in percent.
 const ESSENTIAL_PERCENT: u8 = 50;
@@ -32,6 +32,7 @@ impl Reserve {
         for write in &transaction.writes {
             match write {
                 _ if is_essential(view, write) => has_essential = true,
+                // Non-essential writes may only update existing objects.
                 Write::Put { key, .. } if view.object(key).is_none() => return false,
                 Write::Put { body, .. } => bytes += body.len(),
                 Write::Delete { .. } => {}
@@ -41,7 +42,7 @@ impl Reserve {
     }
 }
 
-/// Whether a write is a step of a deletion, or keeps a record that a member writes at its start.
+/// Whether a write is a step of a deletion, or maintains a record that a member writes at startup.
 fn is_essential(view: &View, write: &Write) -> bool {
     let Write::Put {
         key,
@@ -61,7 +62,7 @@ fn is_essential(view: &View, write: &Write) -> bool {
     let Ok(new) = old.updated(old.revision(), body.clone(), attributes.clone()) else {
         return false;
     };
-    // A namespace's admin can write no status, and so cannot use up the reserve by repeating such a
+    // A namespace's admin cannot write status, and so cannot use up the reserve by repeating such a
     // write.
     let changes = |field: &str| old.value(None)[field] != new.value(None)[field];
     let before = old.metadata();
@@ -70,8 +71,8 @@ fn is_essential(view: &View, write: &Write) -> bool {
         // A Job counts its pods before they lose their finalizer.
         return true;
     }
-    // Pods and namespaces report their end in their status before they go. A namespace also has
-    // finalizers in its spec.
+    // Pods and namespaces report their termination in their status before they are deleted. A
+    // namespace also has finalizers in its spec.
     after.deletion_timestamp.is_some()
         && (after.deletion_timestamp != before.deletion_timestamp
             || after.finalizers.len() < before.finalizers.len()

@@ -44,7 +44,7 @@ impl<M> Update<M> for ChangeSettings {
     type Call = Infallible;
     type Answer = Infallible;
 
-    // Settings that are stored already need no write, and only a current view can say so.
+    // Unchanged settings need no write, but only a current view can tell that they are unchanged.
     const POLICY: Policy = Policy {
         attempts: ATTEMPTS,
         barrier: ReadBarrier::Always,

@@ -1,10 +1,10 @@
-//! The figures of a control plane that operators watch. They never influence a decision.
+//! A control plane's metrics. They never influence a decision.
 
 use coracle_controllers::QueueStatistics;
 
 use crate::{Output, ProposalOutcome};
 
-/// A control plane's figures at one moment.
+/// A snapshot of a control plane's metrics.
 #[derive(Clone, Debug)]
 pub struct Statistics {
     /// The role, the term, the leader and the indexes of the log.
@@ -13,8 +13,8 @@ pub struct Statistics {
     pub log_bytes: usize,
     /// The counts since the member's start.
     pub counts: Counts,
-    /// The queue of each controller, by its name. Only a leader has them, and they count from the
-    /// start of its lead.
+    /// The queue of each controller, by name. Only a leader has them, and they count from its
+    /// election.
     pub queues: Vec<(&'static str, QueueStatistics)>,
 }
 

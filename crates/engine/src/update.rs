@@ -2,7 +2,7 @@
 //! the member list and the settings.
 //!
 //! An [`Update`] turns a view into a transaction whose preconditions state what it has read. If
-//! another writer comes first, the store refuses the transaction and the update decides again on a
+//! another writer comes first, the store rejects the transaction and the update decides again on a
 //! newer view. [`UpdateHandler`] is that loop. Like a [`crate::RequestHandler`], it decides what to
 //! wait for, and the driver only waits.
 //!
@@ -52,16 +52,16 @@ pub trait Update<M> {
         Duration::ZERO
     }
 
-    /// Learns that the store has applied a [`Decision::Prepare`].
+    /// Called when the store has applied a [`Decision::Prepare`].
     fn prepared(&mut self) {}
 
-    /// Learns that the store has refused a transaction. An output ends the update, and `None`
-    /// retries it.
+    /// Called when the store has rejected a transaction. Return an output to finish the update, or
+    /// `None` to retry.
     fn refused(&mut self, _why: Refused) -> Option<Self::Output> {
         None
     }
 
-    /// Takes the answer to a [`Decision::Call`].
+    /// Called with the result of a [`Decision::Call`].
     fn answered(&mut self, _answer: Self::Answer) {}
 }
 
@@ -72,7 +72,6 @@ pub struct Attempt<'a, M> {
     pub member: &'a M,
     /// The member's newest view.
     pub view: &'a View,
-    /// The time.
     pub now: Now,
     /// Whether the update has passed the read barrier, so that the view has every write that was
     /// acknowledged before the update began.
@@ -95,7 +94,7 @@ pub enum Decision<T, C> {
     Prepare(Transaction),
     /// The view may be too old to decide. Pass the read barrier, and make another attempt.
     CatchUp,
-    /// A concurrent change is only partly visible. Make another attempt, as after a refusal.
+    /// A concurrent change is only partly visible. Make another attempt, as after a conflict.
     Retry,
     /// Have the driver do some IO, and continue this attempt with the answer.
     Call(C),
@@ -104,11 +103,11 @@ pub enum Decision<T, C> {
 /// How the handler runs one kind of update.
 #[derive(Clone, Copy, Debug)]
 pub struct Policy {
-    /// The most attempts, the first included.
+    /// The maximum number of attempts, including the first.
     pub attempts: u32,
     /// Which attempts wait for the read barrier.
     pub barrier: ReadBarrier,
-    /// What happens to a transaction that no leader took.
+    /// What happens to a transaction that no leader accepted.
     pub submission: Submission,
     /// The wait before a retry.
     pub backoff: Backoff,
@@ -127,7 +126,7 @@ pub enum ReadBarrier {
     Always,
 }
 
-/// What happens to a transaction that no leader took.
+/// What happens to a transaction that no leader accepted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Submission {
     /// The update fails with 503: see [`Proposal::once`].
@@ -139,7 +138,7 @@ pub enum Submission {
 /// The wait before a retry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Backoff {
-    /// No wait. A member applies the winning write before it learns of its own refusal.
+    /// No wait. A member applies the winning write before it learns that its own was rejected.
     None,
     /// Until the view differs from that of the last attempt, or for a second.
     UntilNewerView,
@@ -151,7 +150,7 @@ pub enum Backoff {
 /// What the driver does next for an update.
 #[derive(Debug)]
 pub enum UpdateStep<T, C> {
-    /// The update is over. Only after 504 may a failed update still take effect.
+    /// The update has finished. A failed update can still take effect only if its status is 504.
     Done(Result<T, Status>),
     /// Wait for the member, and resume with [`UpdateInput::Waited`].
     Wait(Wait),
@@ -164,15 +163,15 @@ pub enum UpdateStep<T, C> {
 /// The result of an [`UpdateStep`].
 #[derive(Debug)]
 pub enum UpdateInput<A> {
-    /// The end of [`UpdateStep::Wait`].
+    /// The result of [`UpdateStep::Wait`].
     Waited(Waited),
-    /// The end of [`UpdateStep::Sleep`].
+    /// [`UpdateStep::Sleep`] has elapsed.
     Slept,
-    /// The end of [`UpdateStep::Call`]. An error ends the update.
+    /// The result of [`UpdateStep::Call`]. An error fails the update.
     Answered(Result<A, Status>),
 }
 
-/// One update on its way through a member.
+/// The state machine that runs one update.
 pub struct UpdateHandler<M, U: Update<M>> {
     update: U,
     stage: Stage<U::Output>,
@@ -212,7 +211,7 @@ impl<M: Published, U: Update<M>> UpdateHandler<M, U> {
         (handler, step)
     }
 
-    /// Takes the result of the last step.
+    /// Resumes the update with the result of the last step.
     ///
     /// # Panics
     ///

@@ -29,10 +29,10 @@ pub use upstream::Upstreams;
 
 use crate::{MemberRecord, Wants};
 
-/// The version of all messages of this module. A member refuses any other.
+/// The version of all messages in this module. A member rejects any other.
 pub const VERSION: u8 = 1;
-/// How often a stream passes the read barrier and sends a batch, even an empty one. So a member
-/// that has lost its majority ends the stream.
+/// How often a stream passes the read barrier and sends a batch, even an empty one. This makes a
+/// member that has lost its majority close the stream.
 pub const CONFIRM_EVERY: Duration = Duration::from_secs(2);
 /// How long a call may take. A full member gives up a proposal after 30 seconds.
 pub const CALL_WAIT: Duration = Duration::from_secs(45);
@@ -74,13 +74,11 @@ pub struct Position {
     pub revision: Revision,
     /// How often the cluster has replaced its keys. Pods need new tokens after each replacement.
     pub key_generation: u64,
-    /// The leader.
     pub leader: Option<MemberId>,
-    /// The voters.
     pub voters: Vec<MemberId>,
 }
 
-/// A worker's request to a full member. The connection names the worker.
+/// A worker's request to a full member. The connection identifies the worker.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Call {
     /// The read barrier. Every other call includes it.
@@ -89,12 +87,12 @@ pub enum Call {
     Heartbeat,
     /// The worker listens at these addresses.
     Addresses(Vec<String>),
-    /// A write of the API. The answer is the status code and the body.
+    /// An API write. The reply is the status code and the body.
     Request(ApiCall),
-    /// A pod's call of a bucket. The answer is the call's result.
+    /// A pod's call to a key-value bucket. The reply is the call's result.
     KeyValue(Uid, String, KeyValueCall),
-    /// The worker has this copy of the image of a canonical name, or none. The answer is false
-    /// after a conflict.
+    /// Reports the worker's copy, if any, of the image with this canonical name. The reply is
+    /// `false` after a conflict.
     ImageCopy(String, Option<ImageCopy>),
 }
 
@@ -138,8 +136,8 @@ fn items_of(view: &View) -> Vec<Item> {
         .collect()
 }
 
-/// The changes that a batch makes to a worker's view, for [`coracle_store::Store::mirror`].
-/// `is_whole`: the batch is a stream's first.
+/// Computes the changes that a batch makes to a worker's view, for
+/// [`coracle_store::Store::mirror`]. `is_whole` is set for a stream's first batch.
 pub fn changes_of(
     view: &View,
     items: Vec<Item>,
@@ -147,6 +145,7 @@ pub fn changes_of(
 ) -> Vec<(ObjectKey, Option<Arc<Object>>)> {
     let mut gone = std::collections::BTreeSet::new();
     let mut new = Vec::new();
+    // A whole batch replaces the view, so any object that it does not list is deleted.
     for resource in view.resources().iter().filter(|_| is_whole) {
         gone.extend(view.list(resource, None).map(|object| object.key().clone()));
     }

@@ -22,7 +22,7 @@ where
     Box::pin(body.map_err(Into::into))
 }
 
-/// A body without bytes.
+/// Returns an empty body.
 pub fn empty() -> BoxBody {
     boxed(Empty::new())
 }

@@ -72,7 +72,7 @@ pub fn append_forwarded_for(headers: &mut HeaderMap, client: IpAddr) {
     }
 }
 
-/// The host that a client asked for: the authority of the URI, or else the header `Host`.
+/// Returns the host that a client asked for: the URI's authority, or else the `Host` header.
 pub fn requested_host(request: &Parts) -> Option<&str> {
     let from_header = || request.headers.get(header::HOST)?.to_str().ok();
     request

@@ -1,7 +1,7 @@
-//! Digests as registries and the store write them: `sha256:` and hexadecimal digits.
+//! Digests in the form that registries and the store use: `sha256:` followed by hex digits.
 //!
-//! A first start waits for the digest, and ring is faster than sha2 on processors without SHA
-//! instructions.
+//! This module uses ring because a pod's first start waits for the digest, and ring is faster than
+//! sha2 on CPUs without SHA instructions.
 
 use std::fs::{self, File};
 use std::io::{Read, Seek, SeekFrom};
@@ -9,19 +9,18 @@ use std::path::{Path, PathBuf};
 
 use ring::digest::{Context, SHA256};
 
-/// Bytes that are read at one time.
+/// The maximum size of the read buffer.
 const BUFFER_BYTES: usize = 256 << 10;
 
-/// The digest of bytes.
 pub(crate) fn digest(bytes: &[u8]) -> String {
     text(ring::digest::digest(&SHA256, bytes).as_ref())
 }
 
-/// The digest of a whole file. It leaves the file at its end.
+/// Hashes a whole file, leaving the cursor at its end.
 pub(crate) fn digest_of(file: &mut File) -> std::io::Result<String> {
     file.seek(SeekFrom::Start(0))?;
     let mut hash = Context::new(&SHA256);
-    // An image may have thousands of small files.
+    // An image may have thousands of small files, so size the buffer to the file.
     let mut buffer = vec![0; file.metadata()?.len().clamp(1, BUFFER_BYTES as u64) as usize];
     loop {
         let count = file.read(&mut buffer)?;
@@ -32,14 +31,15 @@ pub(crate) fn digest_of(file: &mut File) -> std::io::Result<String> {
     }
 }
 
-/// The digest of the paths and contents of all files and links below a directory. It follows no
-/// link.
+/// Hashes the paths and contents of all files and symlinks under a directory, without following
+/// symlinks.
 pub(crate) fn digest_of_tree(top: &Path) -> std::io::Result<String> {
     let mut hash = Context::new(&SHA256);
     let mut directories = vec![PathBuf::new()];
     while let Some(directory) = directories.pop() {
         let mut entries =
             fs::read_dir(top.join(&directory))?.collect::<std::io::Result<Vec<_>>>()?;
+        // The order of `read_dir` is unspecified, and the digest must not depend on it.
         entries.sort_by_cached_key(fs::DirEntry::file_name);
         for entry in entries {
             let path = directory.join(entry.file_name());

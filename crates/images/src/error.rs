@@ -5,16 +5,16 @@ use std::path::PathBuf;
 
 use coracle_api::phrases::NOT_WEBASSEMBLY;
 
-/// Why the store cannot be opened, or an image not be read, kept or removed.
+/// An error from opening the store, or from reading, storing or removing an image.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// A file or a folder of the store.
+    /// An I/O operation on one of the store's files or directories failed.
     #[error("{action} {}", .path.display())]
     Io {
-        /// The action that failed, as in `read`.
+        /// The action that failed, such as `read`.
         action: &'static str,
-        /// The path of the file or folder.
+        /// The path of the file or directory.
         path: PathBuf,
         /// The error of the operating system.
         source: io::Error,
@@ -24,7 +24,7 @@ pub enum Error {
     Index {
         /// The path of the index.
         path: PathBuf,
-        /// The place and the kind of the damage.
+        /// The parse error.
         source: serde_json::Error,
     },
     /// A file or the directory of an image has changed since the store wrote it.
@@ -32,63 +32,63 @@ pub enum Error {
     Damaged {
         /// The path of the file or directory.
         path: PathBuf,
-        /// The digest that it should have.
+        /// The expected digest.
         digest: String,
     },
-    /// The name is no image reference.
+    /// The name is not a valid image reference.
     #[error("invalid image name {name:?}: {reason}")]
     InvalidName {
         /// The name as given.
         name: String,
-        /// The reason in Docker's words.
+        /// The reason, worded as Docker does.
         reason: &'static str,
     },
-    /// The bytes are no WebAssembly.
+    /// The bytes are not WebAssembly.
     #[error("image {name:?} is {NOT_WEBASSEMBLY}: {reason}")]
     NotWasm {
         /// The name as given.
         name: String,
-        /// The kind of file that it is instead, or the place of an error in the text.
+        /// The detected file type, or the location of a syntax error in the text format.
         reason: String,
     },
-    /// An archive has a WebAssembly image that cannot be unpacked.
+    /// The WebAssembly image in an archive cannot be unpacked.
     #[error("cannot import image {name:?}: {reason}")]
     Archive {
         /// The name as given.
         name: String,
-        /// The defect, in a sentence that begins with "it".
+        /// The problem, as a sentence that starts with "it".
         reason: String,
     },
-    /// A container's command names no program of its image.
+    /// A container's command does not name a program in its image.
     #[error("image {name:?}: the command {command:?} {reason}")]
     NoProgram {
         /// The name of the image.
         name: String,
         /// The first word of the command.
         command: String,
-        /// The rest of the sentence.
+        /// The reason, which completes the error message.
         reason: String,
     },
-    /// The image is larger than an image may be.
+    /// The image exceeds the size limit.
     #[error("image {name:?} has {size} bytes; an image may have at most {limit}")]
     TooLarge {
         /// The name as given.
         name: String,
         /// The size in bytes.
         size: usize,
-        /// The most bytes of an image.
+        /// The size limit in bytes.
         limit: usize,
     },
-    /// The store holds as many names as it may.
+    /// The store has reached its limit on the number of image names.
     #[error("the image store holds {limit} images already; remove one first")]
     Full {
-        /// The most names.
+        /// The maximum number of names.
         limit: usize,
     },
 }
 
 impl Error {
-    /// An error about a file, for `map_err`.
+    /// Returns a closure for `map_err` that wraps an I/O error.
     pub(crate) fn io(
         action: &'static str,
         path: impl Into<PathBuf>,

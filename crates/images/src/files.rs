@@ -1,7 +1,7 @@
-//! The files of an image, which become a container's root, and the programs among them.
+//! An image's files, which become a container's root file system, and the programs among them.
 //!
-//! After [`Unpacked::new`] every link is relative and leads to a place inside the tree. A guest can
-//! follow it, and no copy of it leads out.
+//! After [`Unpacked::new`], every symlink is relative and points inside the tree. A guest can
+//! follow it, and it cannot escape from any copy of the tree.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -16,31 +16,30 @@ use crate::digest::{digest, digest_of_tree};
 use crate::registry::unpack::BYTES_MAX;
 use crate::registry::{Described, OciDescriptor};
 
-/// The most symbolic links in one path: Linux's bound.
+/// The maximum number of symlinks followed for one path, as on Linux.
 const LINKS_MAX: usize = 40;
-/// The most bytes of a program. Compiling it takes about twenty times its size in memory.
+/// The size limit of a program, in bytes. Compiling takes about twenty times its size in memory.
 pub const IMAGE_SIZE_MAX: usize = 256 << 20;
 
-/// The program of an image with a file system, and its surroundings, as the image's config names
-/// them.
+/// The command and environment from the config of an image that has a file system.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ImageConfig {
     /// The program and its first arguments.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub entrypoint: Vec<String>,
-    /// Further arguments for a container without arguments of its own. Without an entry point, the
-    /// first is the program.
+    /// The default arguments for a container that specifies none. Without an entry point, the first
+    /// one is the program.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub cmd: Vec<String>,
     /// The environment, each variable as `NAME=value`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub env: Vec<String>,
-    /// The working directory; empty: none is named.
+    /// The working directory, or empty if the image does not set one.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub working_dir: String,
-    /// The description of an application. The image's files are then one folder, in which each has
-    /// its [`content_name`].
+    /// The description of an application. If it is set, the image's files are in a single
+    /// directory, each under its [`content_name`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub application: Option<Description>,
 }
@@ -49,14 +48,16 @@ pub struct ImageConfig {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Description {
-    /// Its media type, which ends with `+config`.
+    /// The layer's media type, which ends with `+config`.
     pub media_type: String,
-    /// Its digest.
+    /// The digest of the layer's contents.
     pub digest: String,
 }
 
-/// The name of an application's file with this digest. `None`: the text is no SHA-256 digest.
+/// Returns the file name for an application's content, or `None` if `digest` is not a SHA-256
+/// digest.
 pub fn content_name(digest: &str) -> Option<String> {
+    // The digest comes from a manifest and becomes a file name, so it must be validated.
     let is_hex = |hex: &&str| hex.len() == 64 && hex.bytes().all(|digit| digit.is_ascii_hexdigit());
     digest
         .strip_prefix("sha256:")
@@ -68,33 +69,34 @@ pub fn content_name(digest: &str) -> Option<String> {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ImageFiles {
-    /// The name of its folder. Images with the same layers share it.
+    /// The name of the directory, which images with the same layers share.
     pub(crate) id: String,
-    /// The bytes of its files.
+    /// The total size of the files, in bytes.
     pub size: u64,
     /// The path of the image's own program, without the leading `/`.
     pub(crate) program: PathBuf,
-    /// The digests of the other programs that containers have chosen, by such a path.
+    /// The digests of other programs that containers have selected, by relative path.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) chosen: BTreeMap<PathBuf, String>,
-    /// The digest of all its files and links; `None` if version 0.1.0 unpacked them.
+    /// The digest of all files and symlinks, or `None` if version 0.1.0 unpacked them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) checksum: Option<String>,
 }
 
-/// The files of an image on their way into the store.
+/// An image's unpacked files, ready to be moved into the store.
 #[derive(Debug)]
 pub struct Unpacked {
     pub(crate) files: ImageFiles,
-    /// `None`: the store has them already.
+    /// `None` if the store already has the files.
     pub(crate) tree: Option<TempDir>,
 }
 
 impl Unpacked {
-    /// Finishes the tree of these layers, and returns its program too. A config without a program
-    /// gets the tree's only one. An application's first program stands for it.
+    /// Finalizes the tree unpacked from `layers`, and also returns a copy of its program. If the
+    /// config names no program and the tree has exactly one, that becomes the entry point. An
+    /// application is represented by its first program.
     ///
-    /// The error is a sentence that begins with "it".
+    /// The error is a sentence that starts with "it".
     pub(crate) fn new(
         tree: TempDir,
         layers: &[OciDescriptor],
@@ -103,6 +105,7 @@ impl Unpacked {
     ) -> Result<(Self, NamedTempFile), String> {
         let failed = |error: io::Error| format!("its files cannot be unpacked: {error}");
         let top = tree.path();
+        // Confine symlinks before opening anything, so that no path below can leave the tree.
         let found = confine_links(top).map_err(failed)?;
         let program = if let Some(Described {
             description,
@@ -142,15 +145,15 @@ impl Unpacked {
             open_program(&top.join(&program)).map_err(|why| format!("its program {why}"))?;
         let mut file = NamedTempFile::new_in(top.parent().unwrap_or(top)).map_err(failed)?;
         io::copy(&mut from, file.as_file_mut()).map_err(failed)?;
-        // Each container gets a copy of the tree. Most images hold only their program, and their
-        // pods need no copy of that.
+        // Each container gets a copy of the tree. Most images contain only their program, which the
+        // container does not need a copy of.
         let size = if found.len() == 1 && config.application.is_none() {
             fs::remove_file(top.join(&program)).map_err(failed)?;
             0
         } else {
             copied_size(&found)?
         };
-        // An annotation of a layer can name its file.
+        // Hash the whole descriptors, because a layer's annotation can determine its file name.
         let named = serde_json::to_vec(layers).map_err(|error| failed(error.into()))?;
         let id = digest(&named).replace(':', "-");
         let checksum = Some(digest_of_tree(top).map_err(failed)?);
@@ -171,8 +174,8 @@ impl Unpacked {
     }
 }
 
-/// The bytes of a container's copy of these files. A hard link takes no room in a layer, but the
-/// copy has the file once for each link.
+/// Returns the size of a container's copy of these files. A hard link takes no space in a layer,
+/// but the copy contains the file once per link.
 fn copied_size(files: &[(PathBuf, u64)]) -> Result<u64, String> {
     let size = files
         .iter()
@@ -187,7 +190,7 @@ pub(crate) fn has_wasm_extension(path: &Path) -> bool {
         .is_some_and(|extension| extension.eq_ignore_ascii_case("wasm"))
 }
 
-/// Opens a module or a component. The error continues a sentence about the file.
+/// Opens a module or component. The error completes a sentence whose subject is the file.
 pub(crate) fn open_program(path: &Path) -> Result<File, String> {
     let open = || File::open(path).map_err(|error| format!("cannot be read: {error}"));
     let mut file = open()?;
@@ -199,12 +202,13 @@ pub(crate) fn open_program(path: &Path) -> Result<File, String> {
         size if size > IMAGE_SIZE_MAX as u64 => Err(format!(
             "has {size} bytes, and may have at most {IMAGE_SIZE_MAX}"
         )),
+        // Reopen the file so that the caller reads it from the start.
         _ => open(),
     }
 }
 
-/// The path below `top` of the program that a command names. A name without `/` is looked for in
-/// the `PATH` of `env` first. Then follow the working directory, and the root, as in runwasi.
+/// Finds the program that a command names, relative to `top`. A name without `/` is looked up in
+/// the `PATH` of `env` first. The working directory and the root come next, as in runwasi.
 pub(crate) fn find(
     top: &Path,
     name: &str,
@@ -226,8 +230,8 @@ pub(crate) fn find(
         .find(|path| exists(path))
 }
 
-/// Resolves a path as if `top` were the root. The result is relative, has no links, and need not
-/// exist. `None`: too many links, or a name that this system forbids.
+/// Resolves a path as if `top` were the root. The result is relative, contains no symlinks, and
+/// need not exist. Returns `None` if there are too many symlinks or the platform forbids a name.
 fn resolve(top: &Path, path: &Path) -> Option<PathBuf> {
     let names = |path: &Path| -> Vec<OsString> {
         let kept = path
@@ -241,6 +245,7 @@ fn resolve(top: &Path, path: &Path) -> Option<PathBuf> {
     while let Some(name) = left.pop() {
         coracle_os::names::check(&name).ok()?;
         if name == ".." {
+            // At the root this does nothing, so `..` cannot leave the tree.
             here.pop();
         } else if let Ok(target) = fs::read_link(top.join(&here).join(&name)) {
             links += 1;
@@ -258,12 +263,13 @@ fn resolve(top: &Path, path: &Path) -> Option<PathBuf> {
     Some(here)
 }
 
-/// Gives each link the direct, relative path to its end, and removes the links without an end.
-/// Returns all that is no folder, with its size.
+/// Rewrites each symlink as a direct, relative path to its final target, and removes those that
+/// cannot be resolved. Returns everything except directories, with sizes.
 fn confine_links(top: &Path) -> io::Result<Vec<(PathBuf, u64)>> {
     let mut found = Vec::new();
     let mut folders = vec![PathBuf::new()];
     while let Some(folder) = folders.pop() {
+        // Collect the entries first, because the loop modifies the directory.
         for entry in fs::read_dir(top.join(&folder))?.collect::<io::Result<Vec<_>>>()? {
             let path = folder.join(entry.file_name());
             let metadata = entry.metadata()?;
@@ -299,7 +305,7 @@ fn link(target: &Path, path: &Path) -> io::Result<()> {
     std::os::unix::fs::symlink(target, path)
 }
 
-/// On Windows no layer with a link gets this far.
+/// On Windows, a layer with a symlink is rejected before it gets here.
 #[cfg(not(unix))]
 fn link(_target: &Path, _path: &Path) -> io::Result<()> {
     Err(io::ErrorKind::Unsupported.into())

@@ -9,29 +9,29 @@ use crate::store::Image;
 /// The result of an inspection. Names are sorted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Inspection {
-    /// Whether it is a component; a core module otherwise.
+    /// Whether the binary is a component rather than a core module.
     pub component: bool,
-    /// The names of its exports.
+    /// The exported names.
     pub exports: Vec<String>,
-    /// The names of its imports; of a module `module.field`.
+    /// The imported names. A core module's imports have the form `module.field`.
     pub imports: Vec<String>,
 }
 
-/// An image of the store with its inspection.
+/// An image in the store, along with its inspection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ImageDetails {
-    /// The image.
+    /// The store's entry for the image.
     pub image: Image,
-    /// The result of inspecting it.
+    /// The kind, exports and imports of the image's program.
     pub inspection: Inspection,
-    /// The size of its compiled code in bytes, as far as that is kept in files.
+    /// The size in bytes of the compiled code that is cached on disk.
     pub compiled_size: u64,
     /// The imports that the runtime lacks.
     pub missing_imports: Vec<String>,
 }
 
 impl Inspection {
-    /// The program's WASI world.
+    /// Describes the program's WASI world in words.
     pub fn world(&self) -> &'static str {
         let exports = |name: &str| self.exports.iter().any(|export| export.starts_with(name));
         match (
@@ -51,17 +51,19 @@ impl Inspection {
     }
 }
 
-/// Reads the outermost sections of a binary.
+/// Reads the top-level imports and exports of a binary.
 ///
 /// # Errors
 ///
-/// The sentence says where it is malformed.
+/// Returns a message that says where the binary is malformed.
 pub fn inspect(binary: &[u8]) -> Result<Inspection, String> {
     let mut exports = BTreeSet::new();
     let mut imports = BTreeSet::new();
     let mut component = false;
     let mut depth = 0_u32;
     let failed = |error: wasmparser::BinaryReaderError| format!("it is malformed: {error}");
+    // The parser also descends into nested modules and components. `depth` filters out their
+    // imports and exports.
     for payload in Parser::new(0).parse_all(binary) {
         match payload.map_err(failed)? {
             Payload::Version { encoding, .. } if depth == 0 => {

@@ -1,16 +1,15 @@
-//! WebAssembly images: the store of a node, the registries that images come from, and the contents
-//! of an image.
+//! WebAssembly images: a node's image store, the registry client, and image inspection.
 //!
-//! [`ImageStore`] keeps images by name and digest, in files or in memory. [`Fetcher`] brings an
-//! image from a registry into the store, `push` sends one to a registry, and [`inspect`] reads
-//! which interfaces a binary needs. The crate compiles and runs nothing: importing, pushing and
-//! inspecting an image work without a runtime.
+//! [`ImageStore`] stores images by name and digest, on disk or in memory. [`Fetcher`] pulls an
+//! image from a registry into the store, `push` uploads one, and [`inspect`] reads which interfaces
+//! a binary needs. This crate never compiles or runs WebAssembly, so importing, pushing and
+//! inspecting work without a runtime.
 //!
-//! The registry client needs the feature `registry`. Without it, `push` is absent and every pull
+//! The registry client requires the `registry` feature. Without it, `push` is absent and every pull
 //! fails.
 //!
-//! The crate decides nothing: when to fetch an image, as which user, and which images to remove is
-//! the node agent's decision.
+//! This crate has no policy. The node agent decides when to pull an image, with which credentials,
+//! and which images to remove.
 
 #![cfg_attr(
     not(feature = "registry"),

@@ -1,7 +1,6 @@
-//! Registries: their addresses, transports and logins.
+//! Registry settings: addresses, TLS and credentials.
 //!
-//! The settings are those of k3s' `registries.yaml`; the caller parses such a file into
-//! [`Registries`].
+//! The settings follow k3s's `registries.yaml`. The caller parses that file into [`Registries`].
 
 #[cfg(not(feature = "registry"))]
 mod absent;
@@ -45,40 +44,40 @@ pub(crate) use manifest::OciDescriptor;
 #[cfg(feature = "registry")]
 pub use push::{PushError, push};
 
-/// The settings of every registry that has none of its own.
+/// The wildcard key, which applies to registries that have no settings of their own.
 const ANY: &str = "*";
 
-/// The registries with mirrors or special settings. `localhost` and loopback addresses are spoken
-/// to by HTTP, as Docker does, unless an endpoint of the same name says otherwise, or the host has
-/// TLS settings of its own.
+/// The registries that have mirrors or special settings. As in Docker, `localhost` and loopback
+/// addresses use plain HTTP, unless an endpoint of the same name says otherwise or the host has its
+/// own TLS settings.
 #[derive(Clone, Debug, Default)]
 pub struct Registries {
-    /// Where to ask instead, in this order, before the registry itself; by registry, `*` for the
-    /// others.
+    /// The mirrors to try before the registry itself, keyed by registry. `*` matches all others.
     pub mirrors: BTreeMap<String, Mirror>,
-    /// How to speak to a host, by its name and port as an endpoint has it; `*` for the others.
+    /// Connection settings, keyed by an endpoint's host and port. `*` matches all others.
     pub hosts: BTreeMap<String, HostSettings>,
 }
 
-/// Where a registry's images are.
+/// The mirrors of one registry.
 #[derive(Clone, Debug, Default)]
 pub struct Mirror {
     /// The servers, in the order in which they are tried.
     pub endpoints: Vec<Endpoint>,
-    /// Rewrites of the repository's name. The first pattern that matches any part applies.
+    /// Rewrite rules for the repository name. The first pattern that matches anywhere in the name
+    /// applies.
     pub rewrite: Vec<(Regex, String)>,
 }
 
 /// The connection settings of a registry's host.
 #[derive(Clone, Debug, Default)]
 pub struct HostSettings {
-    /// The login to use if the pod has none.
+    /// The credentials to try after those of the pod.
     pub login: Option<Login>,
-    /// CAs to trust beside the machine's.
+    /// CAs to trust in addition to the system's.
     pub authorities: Option<Arc<Authorities>>,
     /// The client certificate.
     pub identity: Option<Arc<CertifiedKey>>,
-    /// Whether any certificate will do.
+    /// Whether to accept any server certificate.
     pub skip_verify: bool,
 }
 
@@ -114,21 +113,21 @@ impl Reference {
     }
 }
 
-/// Whether the version of an image is a digest, and no tag.
+/// Returns whether an image's version is a digest rather than a tag.
 fn is_digest(version: &str) -> bool {
     version.contains(':')
 }
 
-/// A place to ask for one image.
+/// An endpoint from which an image may be pulled.
 #[derive(Clone, Debug)]
 struct Source {
     endpoint: Endpoint,
-    /// The repository has the name that it has at this place.
+    /// The image's name at this endpoint, after any rewrite.
     reference: Reference,
 }
 
 impl Registries {
-    /// The places to ask for an image, in order.
+    /// Returns the sources to try for an image, in order.
     fn sources(&self, image: &Reference) -> Vec<Source> {
         let mut sources: Vec<Source> = Vec::new();
         if let Some(mirror) = self
@@ -146,6 +145,7 @@ impl Registries {
             };
             sources.extend(mirror.endpoints.iter().map(source));
         }
+        // Fall back to the registry itself, unless it is already among the endpoints.
         if !sources
             .iter()
             .any(|source| source.endpoint.is_registry(&image.registry))
@@ -158,7 +158,7 @@ impl Registries {
         sources
     }
 
-    /// The server of a registry that no mirror's endpoint describes.
+    /// Returns the endpoint of a registry that is not listed among its own mirrors.
     fn default_endpoint(&self, registry: &str) -> Endpoint {
         let mut endpoint = Endpoint::of_registry(registry);
         if self
@@ -170,7 +170,7 @@ impl Registries {
         endpoint
     }
 
-    /// The settings under a host's own name. Docker Hub has two names.
+    /// Returns a host's own settings, ignoring `*`. Both of Docker Hub's names are tried.
     fn own_settings(&self, endpoint: &Endpoint) -> Option<&HostSettings> {
         self.hosts
             .get(endpoint.server())
@@ -181,15 +181,15 @@ impl Registries {
         self.own_settings(endpoint).or_else(|| self.hosts.get(ANY))
     }
 
-    /// Whether an administrator has named a host. Any other host comes from the name of an image,
-    /// so a tenant may have chosen it.
+    /// Returns whether an administrator has configured this host. Any other host comes from an
+    /// image name, so a tenant may have chosen it.
     fn is_listed(&self, endpoint: &Endpoint) -> bool {
         let mut endpoints = self.mirrors.values().flat_map(|mirror| &mirror.endpoints);
         self.own_settings(endpoint).is_some()
             || endpoints.any(|listed| listed.host == endpoint.host)
     }
 
-    /// Where a pull from a host may connect.
+    /// Returns the addresses that a pull from this host may connect to.
     fn reach(&self, endpoint: &Endpoint) -> Reach {
         if self.is_listed(endpoint) {
             Reach::Administrator
@@ -218,10 +218,11 @@ impl Registries {
         }
     }
 
-    /// The logins to try at a host: the given ones, the host's own, and `None` for an anonymous
-    /// user.
+    /// Returns the credentials to try at a host: the given ones, the host's own, and finally `None`
+    /// for anonymous access.
     fn users(&self, endpoint: &Endpoint, logins: &[Login]) -> Vec<Option<Login>> {
-        // Otherwise a tenant would get the password of `*` by naming a registry of their own.
+        // Only listed hosts get configured credentials. Otherwise a tenant could steal the password
+        // for `*` by naming their own registry.
         let settings = self.settings(endpoint).filter(|_| self.is_listed(endpoint));
         let own = settings.and_then(|settings| settings.login.as_ref());
         logins

@@ -1,4 +1,4 @@
-//! The node's images: names that point at contents by digest, in files or in memory.
+//! A node's image store, on disk or in memory. It maps names to content-addressed blobs.
 
 mod files;
 mod verify;
@@ -22,11 +22,11 @@ use crate::files::{IMAGE_SIZE_MAX, ImageConfig, ImageFiles};
 use crate::inspect::{ImageDetails, inspect};
 use crate::registry::{Archive, Contents, Fetched};
 
-/// The most names, because each change writes the whole index.
+/// The maximum number of names. It is limited because each change rewrites the whole index.
 const IMAGES_MAX: usize = 1_000;
 
-/// Images that come with the program: the bytes of a canonical name
-/// (`docker.io/library/web:latest`), or nothing.
+/// Looks up an image that is built into the binary by its canonical name, such as
+/// `docker.io/library/web:latest`.
 pub type BuiltinImages = Arc<dyn Fn(&str) -> Option<Arc<[u8]>> + Send + Sync>;
 
 /// An image in the store.
@@ -35,22 +35,22 @@ pub type BuiltinImages = Arc<dyn Fn(&str) -> Option<Arc<[u8]>> + Send + Sync>;
 pub struct Image {
     /// The name as it was given.
     pub name: String,
-    /// `sha256:` and the digest of the contents in hexadecimal.
+    /// The program's digest: `sha256:` followed by hex digits.
     pub digest: String,
-    /// The size of the contents, its program, in bytes.
+    /// The program's size in bytes.
     pub size: u64,
-    /// When it was imported or fetched.
+    /// When the image was imported or pulled.
     pub created: Timestamp,
-    /// The digest of the manifest that it was fetched by; `None`: it was imported, or is built in.
+    /// The digest of the manifest that was pulled, or `None` for an imported or built-in image.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub manifest: Option<String>,
-    /// The program and its surroundings, as an image with a file system names them.
+    /// The command and environment of an image with a file system.
     #[serde(default, skip_serializing_if = "is_default")]
     pub config: ImageConfig,
     /// The files of an image with a file system.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub files: Option<ImageFiles>,
-    /// The digest of the archive that it was imported from. The store keeps the archive for
+    /// The digest of the archive that the image was imported from. The store keeps the archive for
     /// [`ImageStore::export`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub archive: Option<String>,
@@ -61,31 +61,32 @@ fn is_default(config: &ImageConfig) -> bool {
 }
 
 impl Image {
-    /// The bytes of its program and its files.
+    /// Returns the total size of the program and the files, in bytes.
     pub fn stored_size(&self) -> u64 {
         self.size + self.files.as_ref().map_or(0, |files| files.size)
     }
 
-    /// The digest of the bytes that [`ImageStore::export`] gives.
+    /// Returns the digest of the bytes that [`ImageStore::export`] returns.
     pub fn checksum(&self) -> &str {
         self.archive.as_ref().unwrap_or(&self.digest)
     }
 
-    /// The `imageID` of the image under a canonical name: with the digest of its manifest, or of
-    /// its contents where it has none.
+    /// Returns the `imageID` for a canonical name. It contains the manifest's digest or, without a
+    /// manifest, the program's.
     pub fn id(&self, canonical: &str) -> String {
         image_id(canonical, self.manifest.as_ref().unwrap_or(&self.digest))
     }
 }
 
-/// The store. Every method may wait for the disk.
+/// A node's image store. Every method may block on disk I/O.
 pub struct ImageStore {
-    /// The folder of `index.json`, `blobs/` and `files/`; `None`: everything is in `blobs` below.
+    /// The directory that holds `index.json`, `blobs/` and `files/`, or `None` for an in-memory
+    /// store.
     dir: Option<PathBuf>,
     builtin: Option<BuiltinImages>,
     inner: Mutex<Inner>,
-    /// The digest and the contents that an import is writing. The import holds `inner` meanwhile,
-    /// so they have their own lock.
+    /// The digest and contents that an import is currently writing. They have their own lock,
+    /// because the import holds `inner`.
     arriving: Mutex<Option<(String, Bytes)>>,
     /// Held while [`Self::verify`] reads, so that concurrent callers read an image once.
     verifying: Mutex<()>,
@@ -93,18 +94,16 @@ pub struct ImageStore {
 
 #[derive(Default)]
 struct Inner {
-    /// By canonical name.
+    /// The images by canonical name.
     index: BTreeMap<String, Image>,
-    /// Contents by digest, where there is no folder; and built-in images, which are in memory
-    /// anyway.
+    /// Contents by digest: all of them in an in-memory store, and otherwise only built-in images.
     blobs: BTreeMap<String, Arc<[u8]>>,
-    /// The files of images by their folder's name, where the store has no folder.
+    /// The images' file trees by ID, for an in-memory store.
     trees: BTreeMap<String, TempDir>,
-    /// Built-in images that were asked for, by canonical name: they are translated and digested
-    /// once.
+    /// The built-in images requested so far, by canonical name, so that each is converted and
+    /// hashed only once.
     known_builtin: BTreeMap<String, Image>,
-    /// The digests of the contents and the ids of the files that [`ImageStore::verify`] has found
-    /// undamaged.
+    /// The blob digests and tree IDs that [`ImageStore::verify`] has found intact.
     verified: BTreeSet<String>,
 }
 
@@ -117,7 +116,7 @@ impl fmt::Debug for ImageStore {
 }
 
 impl ImageStore {
-    /// Opens the store in a folder, or an empty one in memory.
+    /// Opens the store in a directory, or creates an empty one in memory.
     pub fn open(dir: Option<PathBuf>, builtin: Option<BuiltinImages>) -> Result<Self, Error> {
         let mut inner = Inner::default();
         if let Some(dir) = &dir {
@@ -144,8 +143,8 @@ impl ImageStore {
         })
     }
 
-    /// Takes an image in: a module, a component, the text of either, or an
-    /// [archive](crate::is_wasm_archive). A name that is there points at the new contents.
+    /// Imports a module or component, in binary or text format, or an
+    /// [archive](crate::is_wasm_archive). An existing name is updated to point to the new contents.
     pub fn import(&self, name: &str, bytes: &[u8]) -> Result<Image, Error> {
         self.import_with(name, bytes, |_| ())
     }
@@ -153,7 +152,8 @@ impl ImageStore {
     /// Imports an image, and calls `on_readable` before it waits for the disk. The import may still
     /// fail after that call.
     ///
-    /// The store is locked during the call: only [`Self::contents`] of this image answers at once.
+    /// The store is locked during the call. Only [`Self::contents`] for this image returns without
+    /// waiting.
     pub fn import_with(
         &self,
         name: &str,
@@ -188,6 +188,7 @@ impl ImageStore {
         let (config, files) = unpacked
             .map(|(_, config, files)| (config, files))
             .unwrap_or_default();
+        // Check again, because unpacking or converting may have produced a larger program.
         if binary.len() > IMAGE_SIZE_MAX {
             return Err(too_large(binary.len()));
         }
@@ -201,6 +202,7 @@ impl ImageStore {
             files: None,
             archive,
         };
+        // Everything above ran without the lock, so parsing and hashing do not block other callers.
         let mut inner = self.lock();
         self.make_room(&mut inner, &key)?;
         image.files = files
@@ -209,6 +211,7 @@ impl ImageStore {
         let binary = Bytes::from(binary);
         *self.arriving() = Some((image.digest.clone(), binary.clone()));
         on_readable(&image);
+        // Write the blobs before the index, so that a crash never leaves a name without contents.
         let stored = self
             .put(&mut inner, &image.digest, &binary)
             .and_then(|()| {
@@ -220,18 +223,18 @@ impl ImageStore {
             .and_then(|()| self.point(&mut inner, key, image.clone()));
         *self.arriving() = None;
         if stored.is_err() {
-            // No name leads to these contents, so nothing would ever remove them or the code
+            // No name points to these contents, so nothing else would ever remove them or the code
             // compiled from them.
             self.collect(&mut inner, &image);
         }
         stored.map(|()| image)
     }
 
-    /// The bytes whose import gives the same image in another store.
+    /// Returns the bytes that recreate this image when imported into another store.
     ///
     /// # Errors
     ///
-    /// When the image has left the store or is damaged, or the disk fails.
+    /// Fails if the image has been removed or is damaged, or on a disk error.
     pub fn export(&self, image: &Image) -> Result<Bytes, Error> {
         self.contents(image.checksum())
     }
@@ -244,12 +247,12 @@ impl ImageStore {
         Ok(())
     }
 
-    /// Keeps a fetched image under a name and its canonical spelling. In a full store the oldest
-    /// fetched image gives way.
+    /// Stores a pulled image under its canonical name. If the store is full, the oldest pulled
+    /// image is evicted.
     ///
     /// # Errors
     ///
-    /// When the disk fails, or all names belong to imported images.
+    /// Fails on a disk error, or if the store is full of imported images.
     pub fn keep(&self, name: &str, canonical: &str, fetched: Fetched) -> Result<Image, Error> {
         let Fetched {
             manifest,
@@ -318,8 +321,8 @@ impl ImageStore {
             .map_err(Error::io("read", path))
     }
 
-    /// Sees to it that one more name may be kept. Of those that were fetched the oldest gives way:
-    /// it can be fetched again.
+    /// Makes room for one more name. Only pulled images are evicted, oldest first, because they can
+    /// be pulled again.
     fn make_room(&self, inner: &mut Inner, key: &str) -> Result<(), Error> {
         if inner.index.len() < IMAGES_MAX || inner.index.contains_key(key) {
             return Ok(());
@@ -337,10 +340,11 @@ impl ImageStore {
         self.unpoint(inner, &oldest).map(drop)
     }
 
-    /// Makes a name point at an image.
+    /// Points a name at an image.
     fn point(&self, inner: &mut Inner, key: String, image: Image) -> Result<(), Error> {
         let replaced = inner.index.insert(key.clone(), image);
         if let Err(error) = self.write_index(&inner.index) {
+            // Roll back, so that the index in memory matches the one on disk.
             inner.index.remove(&key);
             inner.index.extend(replaced.map(|replaced| (key, replaced)));
             return Err(error);
@@ -351,7 +355,7 @@ impl ImageStore {
         Ok(())
     }
 
-    /// Removes a name, and the contents if no other name has them.
+    /// Removes a name, along with its contents unless another name refers to them.
     fn unpoint(&self, inner: &mut Inner, key: &str) -> Result<Option<Image>, Error> {
         let Some(removed) = inner.index.remove(key) else {
             return Ok(None);
@@ -360,16 +364,18 @@ impl ImageStore {
             inner.index.insert(key.to_owned(), removed);
             return Err(error);
         }
+        // Delete the contents only once the index on disk no longer refers to them.
         self.collect(inner, &removed);
         Ok(Some(removed))
     }
 
-    /// All imported images, by canonical name.
+    /// Returns all imported and pulled images, ordered by canonical name.
     pub fn list(&self) -> Vec<Image> {
         self.lock().index.values().cloned().collect()
     }
 
-    /// Removes a name, and the contents if no other name has them. `false`: there is no such name.
+    /// Removes a name, along with its contents unless another name refers to them. Returns `false`
+    /// if the name does not exist.
     pub fn remove(&self, name: &str) -> Result<bool, Error> {
         let key = canonical_image_name(name).map_err(|reason| Error::InvalidName {
             name: name.to_owned(),
@@ -378,7 +384,7 @@ impl ImageStore {
         Ok(self.unpoint(&mut self.lock(), &key)?.is_some())
     }
 
-    /// The imported and the fetched images, each with its canonical name.
+    /// Returns the imported and pulled images with their canonical names.
     pub fn named(&self) -> Vec<(String, Image)> {
         self.lock()
             .index
@@ -387,8 +393,9 @@ impl ImageStore {
             .collect()
     }
 
-    /// An undamaged image that was fetched by this manifest, under whichever name.
+    /// Finds an intact image that was pulled with this manifest, under any name.
     pub(crate) fn of_manifest(&self, manifest: &str) -> Option<Image> {
+        // The lock must be released before `verify`, which takes it again.
         let found = self
             .lock()
             .index
@@ -398,12 +405,13 @@ impl ImageStore {
         found.filter(|image| self.verify(image).is_ok())
     }
 
-    /// Whether the contents with this digest are in the store.
+    /// Returns whether the store has the contents with this digest.
     pub fn has(&self, digest: &str) -> bool {
         self.lock().index.values().any(|image| image.holds(digest))
     }
 
-    /// Whether they are the undamaged own program of an image, which further images can share.
+    /// Returns whether `digest` is the intact main program of some image, so that other images can
+    /// share it.
     pub(crate) fn has_own(&self, digest: &str) -> bool {
         let is_stored = self
             .lock()
@@ -413,8 +421,7 @@ impl ImageStore {
         is_stored && self.verify_blob(digest).is_ok()
     }
 
-    /// Whether the contents with this digest are in the store, or those of a built-in image that
-    /// was asked for.
+    /// Like [`Self::has`], but also considers the built-in images that have been requested.
     pub fn knows(&self, digest: &str) -> bool {
         let inner = self.lock();
         inner
@@ -424,8 +431,9 @@ impl ImageStore {
             .any(|image| image.holds(digest))
     }
 
-    /// The details of an image; `None`: there is no such name. Compiled code is looked for in this
-    /// folder. `missing` finds the imports of the binary that the caller's runtime lacks.
+    /// Returns the details of an image, or `None` if the name does not exist. `compiled` is the
+    /// directory of compiled code. `missing` finds the binary's imports that the caller's runtime
+    /// lacks.
     pub fn inspect(
         &self,
         name: &str,
@@ -453,7 +461,7 @@ impl ImageStore {
         }))
     }
 
-    /// The image of a canonical name: an imported or fetched one before a built-in one.
+    /// Looks up a canonical name. Imported and pulled images take precedence over built-in ones.
     pub fn find(&self, canonical: &str) -> Option<Image> {
         let mut inner = self.lock();
         if let Some(image) = inner.index.get(canonical) {
@@ -463,7 +471,7 @@ impl ImageStore {
             return Some(image.clone());
         }
         let bytes = self.builtin.as_ref()?(canonical)?;
-        // Invalid contents stay unchanged. The creation of a container then reports the defect.
+        // Keep invalid contents as they are. The error is reported when a container is created.
         let binary = if bytes.starts_with(b"\0asm") {
             bytes
         } else {
@@ -486,24 +494,25 @@ impl ImageStore {
         Some(image)
     }
 
-    /// The contents with this digest. Each read from the disk is checked against it.
+    /// Returns the contents with this digest. Every read from disk is verified against it.
     ///
     /// # Errors
     ///
-    /// When the store does not have them, they are damaged, or the disk fails.
+    /// Fails if the contents are missing or damaged, or on a disk error.
     pub fn contents(&self, digest: &str) -> Result<Bytes, Error> {
         if let Some((_, bytes)) = self
             .arriving()
             .as_ref()
             .filter(|(arriving, _)| arriving == digest)
         {
-            // A copy, so that the importing thread frees its own buffer. Under mimalloc a large
-            // block stays resident when another thread frees it.
+            // Copy, so that the importing thread frees its own buffer. With mimalloc, a large block
+            // stays resident when another thread frees it.
             return Ok(Bytes::copy_from_slice(bytes));
         }
         if let Some(bytes) = self.lock().blobs.get(digest) {
             return Ok(Bytes::from_owner(Arc::clone(bytes)));
         }
+        // Several files may hold the same program, and any intact copy will do.
         let mut paths = self.chosen_paths(digest);
         paths.extend(self.blob_path(digest));
         let mut failure = None;
@@ -534,8 +543,8 @@ impl ImageStore {
     fn write_index(&self, index: &BTreeMap<String, Image>) -> Result<(), Error> {
         let Some(dir) = &self.dir else { return Ok(()) };
         let path = dir.join("index.json");
-        // In pieces: a buffer that is a little larger at each import would fit no freed block, and
-        // the heap would keep growing.
+        // Stream the JSON. A single buffer would be slightly larger with each import, so it would
+        // never fit a freed block and the heap would keep growing.
         let write = || {
             let mut file = coracle_disk::NewFile::begin(&path)?;
             let mut writer = std::io::BufWriter::new(file.file());
@@ -546,7 +555,7 @@ impl ImageStore {
         write().map_err(Error::io("write", &path))
     }
 
-    /// Removes an image's contents and files, if no name points at them. A failed removal only
+    /// Removes an image's contents and files if no name points to them. A failed removal only
     /// wastes space.
     fn collect(&self, inner: &mut Inner, image: &Image) {
         if let Some(files) = &image.files {
@@ -586,7 +595,7 @@ impl ImageStore {
 ///
 /// # Errors
 ///
-/// [`Error::InvalidName`] or [`Error::NotWasm`].
+/// Returns [`Error::InvalidName`] or [`Error::NotWasm`].
 pub fn check(name: &str, bytes: &[u8]) -> Result<(), Error> {
     canonical_image_name(name).map_err(|reason| Error::InvalidName {
         name: name.to_owned(),
@@ -599,8 +608,7 @@ pub fn check(name: &str, bytes: &[u8]) -> Result<(), Error> {
     })
 }
 
-/// The binary form of an image: text is translated, a binary is taken as it is if its first bytes
-/// are right.
+/// Converts the text format to binary. A binary is returned unchanged after a check of its header.
 pub(crate) fn to_binary(bytes: &[u8]) -> Result<Vec<u8>, String> {
     if bytes.is_empty() {
         return Err("the file is empty".to_owned());
@@ -612,7 +620,7 @@ pub(crate) fn to_binary(bytes: &[u8]) -> Result<Vec<u8>, String> {
             Err("the file ends in its header".to_owned())
         };
     }
-    // Text begins with `(module` or `(component` after white space and comments.
+    // The text format starts with `(module` or `(component`, after whitespace and comments.
     match std::str::from_utf8(bytes) {
         Ok(text) if matches!(text.trim_start().as_bytes().first(), Some(b'(' | b';')) => {
             wat::parse_str(text).map_err(|error| error.to_string())
@@ -623,8 +631,8 @@ pub(crate) fn to_binary(bytes: &[u8]) -> Result<Vec<u8>, String> {
     }
 }
 
-/// The size in bytes of the compiled code that a runtime keeps of an image in this folder. The
-/// names of the files begin with the digest's digits.
+/// Returns the size in bytes of the compiled code that a runtime caches for an image in `dir`. The
+/// names of those files start with the digest's hex digits.
 pub fn compiled_size(dir: Option<&Path>, digest: &str) -> u64 {
     let (Some(dir), Some(hex)) = (dir, digest.strip_prefix("sha256:")) else {
         return 0;

@@ -1,14 +1,14 @@
-//! The guests' key-value store. Each row is an object in the cluster's store, of a resource that
-//! the API does not serve.
+//! The key-value store for guests. Each row is an object in the cluster's store, under a resource
+//! that the API does not serve.
 //!
-//! So replication, forwarding and snapshots need no special code for rows. Guests call through the
-//! node, and this pure crate computes a call's effect on a view. Each ServiceAccount has its own
-//! buckets: a row has the account's namespace and the name `<account>/<bucket>/<key>`, or
-//! `<account>/<scope>:<bucket>/<key>` in a scope. The leader removes the rows of a deleted
+//! As a result, replication, forwarding and snapshots need no special code for rows. Guests call
+//! through the node, and this pure crate computes a call's effect on a view. Each ServiceAccount
+//! has its own buckets: a row has the account's namespace and the name `<account>/<bucket>/<key>`,
+//! or `<account>/<scope>:<bucket>/<key>` in a scope. The leader removes the rows of a deleted
 //! namespace.
 //!
-//! A member checks the bounds when it prepares a write. It cannot see other members' writes in
-//! flight, so an account may exceed the bounds by those.
+//! A member checks the limits when it prepares a write. It cannot see other members' in-flight
+//! writes, so an account may exceed the limits by the size of those writes.
 
 mod scope;
 mod write;
@@ -29,24 +29,24 @@ use serde_json::json;
 pub use scope::scope_of;
 pub use write::{WriteKeys, Writer};
 
-/// The longest key, in bytes.
+/// The maximum length of a key, in bytes.
 pub const KEY_BYTES_MAX: usize = 256;
-/// The longest value, in bytes.
+/// The maximum length of a value, in bytes.
 pub const VALUE_BYTES_MAX: usize = 64 << 10;
-/// The most keys of a ServiceAccount, in all of its buckets.
+/// The maximum number of keys across all buckets of a ServiceAccount.
 pub const ACCOUNT_KEYS_MAX: usize = 4096;
-/// The most bytes that the rows of a ServiceAccount take as they are stored. A value takes four
-/// thirds of its length, and a row about 40 bytes and its name.
+/// The maximum stored size of a ServiceAccount's rows, in bytes. Values are stored as Base64, which
+/// takes four thirds of their length. Each row adds its name and about 40 bytes.
 pub const ACCOUNT_BYTES_MAX: usize = 8 << 20;
-/// The most keys of one call, and the most bytes of values that it writes.
+/// The maximum number of keys in one call.
 pub const BATCH_KEYS_MAX: usize = 1000;
-/// See [`BATCH_KEYS_MAX`].
+/// The maximum total size of the values that one call writes, in bytes.
 pub const BATCH_BYTES_MAX: usize = 1 << 20;
-/// The most bytes of values that one call answers.
+/// The maximum total size of the values that one call returns, in bytes.
 pub const ANSWER_BYTES_MAX: usize = 8 << 20;
-/// The keys of one page of a list.
+/// The number of keys per page of a listing.
 pub const PAGE_KEYS: usize = 1000;
-/// The longest name of a bucket.
+/// The maximum length of a bucket name.
 const BUCKET_CHARS_MAX: usize = 63;
 /// The bucket that an empty name stands for.
 const DEFAULT_BUCKET: &str = "default";
@@ -56,43 +56,41 @@ const DEFAULT_BUCKET: &str = "default";
 pub struct Bucket {
     namespace: String,
     account: String,
-    /// With the scope and a colon before it, if it has a scope.
+    /// Prefixed with `<scope>:` if the bucket has a scope.
     name: String,
 }
 
-/// How much rows take.
+/// The number and total stored size of a set of rows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Rows {
-    /// How many there are.
     pub count: usize,
-    /// Their bytes.
     pub bytes: usize,
 }
 
 /// The effect of a call on a view.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Prepared {
-    /// The answer, if the view is new enough.
+    /// The call needs no write. The result is valid if the view is recent enough.
     Answer(KeyValueAnswer),
-    /// A write, and the answer to give after it.
+    /// The call needs a write.
     Write {
-        /// The write. After a conflict, the caller prepares the call again.
+        /// After a conflict, the caller prepares the call again.
         transaction: Transaction,
-        /// The answer then.
+        /// The result to return once the write is committed.
         answer: KeyValueAnswer,
-        /// The growth of the account's rows by this write.
+        /// How much this write adds to the account's rows.
         growth: Rows,
     },
 }
 
 impl Bucket {
-    /// The bucket of this name that a pod has by its ServiceAccount, without a scope. An empty name
-    /// is `default`.
+    /// Returns the unscoped bucket with this name that belongs to a pod's ServiceAccount. An empty
+    /// name means `default`.
     ///
     /// # Errors
     ///
-    /// No such store where a bucket cannot be called so; access denied where the pod or its
-    /// ServiceAccount is gone.
+    /// Returns `NoSuchStore` if the name is invalid, and `AccessDenied` if the pod or its
+    /// ServiceAccount no longer exists.
     pub fn of_pod(view: &View, pod: &Uid, name: &str) -> Result<Self, KeyValueError> {
         if !is_plain(name, BUCKET_CHARS_MAX) {
             return Err(KeyValueError::NoSuchStore);
@@ -124,7 +122,7 @@ impl Bucket {
         })
     }
 
-    /// The same bucket in a scope that [`scope_of`] gave.
+    /// Returns the same bucket in a scope obtained from [`scope_of`].
     #[must_use]
     pub fn in_scope(self, scope: &str) -> Self {
         if scope.is_empty() {
@@ -137,8 +135,8 @@ impl Bucket {
         }
     }
 
-    /// A bucket by its full name, `BUCKET` or `SCOPE:BUCKET`. Its ServiceAccount need not exist.
-    /// `None`: a name is malformed.
+    /// Returns the bucket with this full name (`BUCKET` or `SCOPE:BUCKET`), or `None` if any of the
+    /// names is malformed. The ServiceAccount need not exist.
     pub fn named(namespace: &str, account: &str, full_name: &str) -> Option<Self> {
         let is_name = |name: &str, max| !name.is_empty() && is_plain(name, max);
         let is_bucket = match full_name.split_once(':') {
@@ -158,8 +156,8 @@ impl Bucket {
         })
     }
 
-    /// The start of its keys' names on a key-value server. It has no character that a pattern of
-    /// `SCAN` treats specially.
+    /// Returns the prefix of this bucket's keys on a key-value server. The prefix contains no
+    /// character that is special in a `SCAN` pattern.
     pub fn prefix(&self) -> String {
         format!("{}/{}/{}/", self.namespace, self.account, self.name)
     }
@@ -181,7 +179,7 @@ impl Bucket {
     ///
     /// # Errors
     ///
-    /// The message names the exceeded bound or the problem with the value.
+    /// Fails if a limit is exceeded or a value is invalid. The message says which.
     pub fn prepare(
         &self,
         options: &ServerOptions,
@@ -190,6 +188,8 @@ impl Bucket {
         reserved: Rows,
     ) -> Result<Prepared, KeyValueError> {
         let prepared = self.effect(view, call, reserved)?;
+        // Only writes that grow the store count against its quota, so a guest can still delete keys
+        // when the store is full.
         if let Prepared::Write { growth, .. } = &prepared
             && *growth != Rows::default()
         {
@@ -216,6 +216,7 @@ impl Bucket {
             KeyValueCall::Keys { after } => Ok(Prepared::Answer(self.keys(view, *after))),
             KeyValueCall::Set(pairs) => self.set(view, pairs, reserved),
             KeyValueCall::Delete(keys) => {
+                // The map removes duplicates, so the transaction writes each row only once.
                 let rows: BTreeMap<&str, Write> = keys
                     .iter()
                     .map(|key| (key.as_str(), Write::Delete { key: self.row(key) }))
@@ -270,13 +271,16 @@ impl Bucket {
         Ok(KeyValueAnswer::Values(values))
     }
 
-    /// A page of keys in hash order, so that writes between two pages do not move the cursor.
+    /// Returns a page of keys in hash order, so that writes between two pages do not shift the
+    /// cursor.
     fn keys(&self, view: &View, after: Option<u64>) -> KeyValueAnswer {
         let prefix = format!("{}/{}/", self.account, self.name);
         let rows = below(view, &self.namespace, &prefix).map(|row| &row.key().name[prefix.len()..]);
         let mut keys: Vec<(u64, &str)> = rows.map(|key| (hash(key), key)).collect();
         keys.retain(|(hash, _)| after.is_none_or(|after| *hash > after));
         keys.sort_unstable();
+        // The cursor is a hash, so keys with the same hash must stay on one page. A page can
+        // therefore be longer than `PAGE_KEYS`.
         let last = keys.get(PAGE_KEYS - 1).map(|(hash, _)| *hash);
         let next = last.filter(|last| keys.last().is_some_and(|(hash, _)| hash > last));
         let page = keys
@@ -306,7 +310,7 @@ impl Bucket {
         self.write(view, Vec::new(), writes, KeyValueAnswer::Done, reserved)
     }
 
-    /// A key's value, and the precondition that it is unchanged.
+    /// Returns a key's value and a precondition that the value is unchanged.
     fn read(&self, view: &View, key: &str) -> Result<(Option<Bytes>, Precondition), KeyValueError> {
         let row = self.row(key);
         Ok(match view.object(&row) {
@@ -366,6 +370,7 @@ impl Bucket {
         reserved: Rows,
     ) -> Result<Prepared, KeyValueError> {
         let growth = self.growth(view, &writes, reserved)?;
+        // Rows written into a terminating namespace could outlive its cleanup.
         let deferred_ops = vec![DeferredOp::NotTerminating(ObjectKey::new(
             NAMESPACES,
             "",
@@ -384,7 +389,8 @@ impl Bucket {
         })
     }
 
-    /// The growth of the account's rows by these writes, if it is within the bounds.
+    /// Returns how much these writes add to the account's rows, or an error if that exceeds a
+    /// limit.
     fn growth(&self, view: &View, writes: &[Write], reserved: Rows) -> Result<Rows, KeyValueError> {
         let mut growth = Rows::default();
         for write in writes {
@@ -395,6 +401,7 @@ impl Bucket {
             growth.count += usize::from(before.is_none());
             growth.bytes += body.len().saturating_sub(before.unwrap_or(0));
         }
+        // A write that adds nothing is allowed even if the account is already over a limit.
         if growth == Rows::default() {
             return Ok(growth);
         }
@@ -421,7 +428,8 @@ impl Bucket {
     }
 }
 
-/// The size of each bucket of a namespace that has a key, by its ServiceAccount and its full name.
+/// Returns the size of each non-empty bucket in a namespace, keyed by ServiceAccount and full
+/// bucket name.
 pub fn buckets<'a>(view: &'a View, namespace: &str) -> BTreeMap<(&'a str, &'a str), Rows> {
     let mut all = BTreeMap::<_, Rows>::new();
     for row in below(view, namespace, "") {
@@ -438,12 +446,12 @@ pub fn buckets<'a>(view: &'a View, namespace: &str) -> BTreeMap<(&'a str, &'a st
     all
 }
 
-/// Checks the bounds that hold for a call on every backend. A backend chooses the longest value, in
-/// bytes.
+/// Checks the limits that apply to a call on every backend. Each backend chooses its own maximum
+/// value length.
 ///
 /// # Errors
 ///
-/// The message names the exceeded bound.
+/// Fails with a message that names the exceeded limit.
 pub fn check(call: &KeyValueCall, value_bytes_max: usize) -> Result<(), KeyValueError> {
     let check_pair = |key: &str, value: &[u8]| {
         if key.is_empty() || key.len() > KEY_BYTES_MAX {
@@ -477,14 +485,14 @@ pub fn check(call: &KeyValueCall, value_bytes_max: usize) -> Result<(), KeyValue
     }
 }
 
-/// The error of an increment whose key has some other value.
+/// Returns the error for incrementing a value that is not a number.
 pub fn no_number(key: &str) -> KeyValueError {
     other(format!(
         "the value of {key:?} is no number that could be incremented"
     ))
 }
 
-/// The error of an increment whose sum does not fit 64 bits with a sign.
+/// Returns the error for an increment that overflows an `i64`.
 pub fn overflow(key: &str) -> KeyValueError {
     other(format!("the value of {key:?} would overflow"))
 }
@@ -497,7 +505,7 @@ fn is_plain_char(c: char) -> bool {
     c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.')
 }
 
-/// The rows of a namespace whose names begin so.
+/// Returns the rows in a namespace whose names start with `prefix`.
 fn below<'a>(view: &'a View, namespace: &str, prefix: &str) -> impl Iterator<Item = &'a Object> {
     let rows = view.list_after(&KEY_VALUES, Some(namespace), (namespace, prefix));
     let prefix = prefix.to_owned();

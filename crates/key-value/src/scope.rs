@@ -1,4 +1,4 @@
-//! Which pods of a ServiceAccount share their keys.
+//! Scopes, which determine the pods of a ServiceAccount that share keys.
 
 use coracle_api::annotations::outgoing::KEY_VALUE_SCOPE;
 use coracle_api::well_known::POD_TEMPLATE_HASH_LABEL;
@@ -7,14 +7,14 @@ use coracle_store::View;
 
 use crate::is_plain_char;
 
-/// The longest scope: that of an object's name.
+/// The maximum length of a scope, which is the same as for an object name.
 pub(crate) const CHARS_MAX: usize = 253;
 
-/// The scope of a pod's keys; the empty scope is that of the whole ServiceAccount.
+/// Returns the scope of a pod's keys. The empty scope covers the whole ServiceAccount.
 ///
-/// The pod's annotation decides. Without it, a workload under the ServiceAccount `default` has the
-/// scope `KIND.NAME`, because nobody chose that account. A pod's owner can change, so the caller
-/// keeps the result while the pod runs.
+/// The pod's annotation takes precedence. Without it, a workload that runs as the `default`
+/// ServiceAccount gets the scope `KIND.NAME`, because nobody chose to share that account. A pod's
+/// owner can change, so the caller caches the result while the pod runs.
 pub fn scope_of(view: &View, pod: &Object) -> String {
     let chosen = pod.value(None)["metadata"]["annotations"][KEY_VALUE_SCOPE]
         .as_str()
@@ -36,9 +36,10 @@ pub fn scope_of(view: &View, pod: &Object) -> String {
         .collect()
 }
 
-/// The kind and name of the workload that outlasts a pod's direct owner.
+/// Returns the kind and name of a pod's workload. Deployments and CronJobs are preferred, because
+/// they outlive the pod's direct owner.
 fn workload<'a>(view: &'a View, pod: &Object, owner: &'a OwnerReference) -> (&'a str, &'a str) {
-    // The name tells the Deployment even while its old ReplicaSet is being deleted.
+    // The ReplicaSet's name identifies the Deployment even while the ReplicaSet is being deleted.
     let hash = pod
         .metadata()
         .labels

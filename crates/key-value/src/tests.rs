@@ -1,4 +1,4 @@
-//! Calls against a store of their own.
+//! Tests of key-value calls against a standalone store.
 
 use coracle_base::Timestamp;
 use coracle_store::{Applied, Entry, Refused, Store, StoreOptions};
@@ -23,7 +23,7 @@ fn put(key: ObjectKey, mut body: Value, attributes: &[(&str, &str)]) -> Transact
     }
 }
 
-/// A namespace `shop` with a ServiceAccount `till` and a pod of it.
+/// Creates the namespace `shop`, the ServiceAccount `till`, and a pod that runs as that account.
 fn shop() -> Vec<Transaction> {
     vec![
         put(
@@ -116,7 +116,7 @@ impl World {
         })
     }
 
-    /// All keys, page by page, and how many pages there were.
+    /// Lists all keys page by page, and returns them with the number of pages.
     fn keys(&mut self) -> (Vec<String>, usize) {
         let mut all = Vec::new();
         let mut after = None;

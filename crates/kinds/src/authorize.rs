@@ -1,8 +1,9 @@
-//! Authorization. `system:masters` may do everything, nodes have the node authorizer, and roles
-//! decide for all other users.
+//! Authorization. `system:masters` may do everything, nodes go through the node authorizer, and
+//! RBAC decides for all other users.
 //!
 //! A decision is a function of a view, a user and the request's attributes. The controllers and the
-//! scheduler are parts of this program and in `system:masters`; their writes carry their own names.
+//! scheduler run in this binary as members of `system:masters`, but they write under their own
+//! names.
 
 mod impersonate;
 mod index;
@@ -28,34 +29,28 @@ pub(crate) use self::rule::{compact, quoted};
 /// exist.
 const HEALTH: [&str; 3] = ["/healthz", "/livez", "/readyz"];
 
-/// A question to the authorizer.
+/// The action that a request needs permission for.
 #[derive(Clone, Copy, Debug)]
 pub enum Attributes<'a> {
     /// A verb on a resource.
     Resource(ResourceAttributes<'a>),
-    /// A method on a path without a resource.
+    /// An HTTP method on a non-resource path.
     Path {
         /// The method, in lower case.
         verb: &'a str,
-        /// The path.
         path: &'a str,
     },
 }
 
-/// A verb on a resource; an absent attribute is empty.
+/// A verb on a resource. Absent attributes are empty strings.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ResourceAttributes<'a> {
-    /// The verb.
     pub verb: &'a str,
-    /// The group.
     pub group: &'a str,
-    /// The plural.
+    /// The plural name of the resource.
     pub resource: &'a str,
-    /// The subresource.
     pub subresource: &'a str,
-    /// The namespace.
     pub namespace: &'a str,
-    /// The object's name.
     pub name: &'a str,
     /// The `spec.nodeName` that a field selector asks for.
     pub node_name: &'a str,
@@ -70,22 +65,20 @@ impl ResourceAttributes<'_> {
     }
 }
 
-/// A decision, and why.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Decision {
-    /// Whether the request is allowed.
     pub allowed: bool,
     /// The grant that allows the request, or an evaluation error; often empty.
     pub reason: String,
 }
 
-/// The RBAC and node authorizer. It keeps an index of the newest roles and bindings between
+/// The RBAC and node authorizer. It caches an index of the latest roles and bindings between
 /// requests.
 #[derive(Debug, Default)]
 pub struct Authorizer(Derived<Index, 4>);
 
 impl Authorizer {
-    /// The permissions in this view.
+    /// Returns the permissions as of this view.
     pub fn access<'a>(&'a self, view: &'a View) -> Access<'a> {
         Access {
             authorizer: self,
@@ -102,7 +95,7 @@ pub struct Access<'a> {
 }
 
 impl Access<'_> {
-    /// Whether a user may do that, and why.
+    /// Decides whether the user may perform the action, and gives the reason.
     pub fn decide(self, user: &UserInfo, attributes: &Attributes<'_>) -> Decision {
         let health = matches!(attributes, Attributes::Path { verb: "get" | "head", path } if HEALTH.contains(path));
         if health || user.is_master() {
@@ -112,6 +105,7 @@ impl Access<'_> {
             };
         }
         let mut reasons = Vec::new();
+        // A denial by the node authorizer is not final, because a role may still allow the request.
         if let Some(node) = node::name_of(user) {
             match node::decide(self.view, node, attributes) {
                 Ok(()) => {
@@ -151,20 +145,21 @@ impl Access<'_> {
         }
     }
 
-    /// A 403 that names the forbidden action.
+    /// Authorizes the action, or returns a 403 that describes it.
     pub fn check(self, user: &UserInfo, attributes: &Attributes<'_>) -> Result<(), Status> {
         let decision = self.decide(user, attributes);
         if !decision.allowed {
             return Err(forbidden(user, attributes, &decision.reason));
         }
+        // These restrictions apply to a node even if a role allowed the request.
         match (node::name_of(user), attributes) {
             (Some(node), Attributes::Resource(asked)) => node::restrict(self.view, node, asked),
             _ => Ok(()),
         }
     }
 
-    /// The rules that a user has in a namespace (or for the cluster, where it is empty), and which
-    /// could not be found.
+    /// Returns a user's rules in a namespace (cluster-wide if `namespace` is empty), and an error
+    /// for each role that could not be resolved.
     pub fn rules_for(self, user: &UserInfo, namespace: &str) -> (Vec<PolicyRule>, Vec<String>) {
         let mut rules = Vec::new();
         let mut errors = Vec::new();
@@ -174,6 +169,7 @@ impl Access<'_> {
                 Err(error) => errors.push(error.clone()),
             }
         }
+        // Masters bypass RBAC, so report their full access even if no binding grants it.
         if user.is_master() && !uncovered(&rules, &PolicyRule::everything()).is_empty() {
             rules.extend(PolicyRule::everything());
         }
@@ -193,7 +189,7 @@ impl Access<'_> {
     }
 }
 
-/// Kubernetes' message for a forbidden action.
+/// Builds the error for a forbidden action, worded as in Kubernetes.
 fn forbidden(user: &UserInfo, attributes: &Attributes<'_>, reason: &str) -> Status {
     let because = if reason.is_empty() {
         String::new()

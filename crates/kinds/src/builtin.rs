@@ -1,7 +1,7 @@
 //! The rules that each built-in kind adds to the common machinery.
 //!
-//! A kind's file returns its [`Rules`], with a strategy where the kind computes;
-//! nothing here reads a request's path or answers one.
+//! Each kind's module returns its [`Rules`], including a strategy if the kind needs custom logic.
+//! Nothing here parses request paths or builds responses.
 
 mod addresses;
 mod admission_policy;
@@ -61,7 +61,7 @@ pub use self::service::ADDRESSES;
 pub use self::signing_request::request_der;
 use crate::rules::Rules;
 
-/// Builds rules at their first use, so that a start pays only for the kinds that it writes.
+/// Builds rules on first use, so that startup pays only for the kinds that it writes.
 macro_rules! once {
     ($rules:expr) => {{
         static RULES: LazyLock<Arc<Rules>> = LazyLock::new(|| Arc::new($rules));

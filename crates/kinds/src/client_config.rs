@@ -1,4 +1,4 @@
-//! `WebhookClientConfig`: where a webhook is, its defaults and its validation.
+//! `WebhookClientConfig`, which says where a webhook is served: parsing, defaults and validation.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -10,20 +10,19 @@ use serde_json::Value;
 use crate::validation::field::{Causes, FieldPath};
 use crate::validation::name::{dns_subdomain, port_number};
 
-/// The versions of AdmissionReview that the server speaks.
+/// The AdmissionReview versions that the server supports.
 pub const REVIEW_VERSIONS: [&str; 2] = ["v1", "v1beta1"];
 const HTTPS_PORT: u16 = 443;
 const URL_FORMAT: &str = "; desired format: https://host[/path]";
 
-/// How a webhook is reached.
+/// The connection settings for a webhook.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClientConfig {
-    /// The server.
     pub endpoint: Endpoint,
     /// The path, with its leading slash.
     pub path: String,
-    /// The authorities that vouch for the server, in PEM. When it is empty, those of the machine
-    /// do.
+    /// The CA certificates that verify the server, in PEM. If empty, the system's trust roots are
+    /// used.
     pub ca_bundle: Bytes,
 }
 
@@ -55,8 +54,8 @@ impl ClientConfig {
     }
 }
 
-/// The parts of a URL (RFC 3986, appendix B). Messages quote them as written, so nothing is
-/// normalised.
+/// The parts of a URL (RFC 3986, appendix B). Nothing is normalized, because error messages quote
+/// the parts as written.
 struct Url<'a> {
     scheme: &'a str,
     user: Option<&'a str>,
@@ -79,6 +78,7 @@ impl<'a> Url<'a> {
         let (user, host) = authority
             .rsplit_once('@')
             .map_or((None, authority), |(user, host)| (Some(user), host));
+        // A colon inside a bracketed IPv6 address does not start a port.
         let (host, port) = match host
             .rsplit_once(':')
             .filter(|(_, port)| !port.ends_with(']'))
@@ -106,14 +106,15 @@ impl<'a> Url<'a> {
     }
 }
 
-/// Gives the Service of a `clientConfig` its default port.
+/// Sets the default port of a `clientConfig`'s Service.
 pub(crate) fn default_client_config(config: &mut Value) {
     if let Some(service) = present_mut(config, "service") {
         default(service, "port", HTTPS_PORT);
     }
 }
 
-/// Checks the `clientConfig` at `path`. Any `caBundle` is accepted: charts patch it in later.
+/// Checks the `clientConfig` at `path`. Any `caBundle` is accepted, because Helm charts often patch
+/// it in later.
 pub(crate) fn check_client_config(config: &Value, path: &FieldPath, causes: &mut Causes) {
     match (config["url"].as_str(), &config["service"]) {
         (Some(url), Value::Null) => check_url(url, &path.child("url"), causes),
@@ -188,6 +189,6 @@ fn check_service(service: &Value, path: &FieldPath, causes: &mut Causes) {
                 .map(|why| format!("segment[{index}]: {why}"))
                 .collect(),
         });
-    // Each cause repeats the whole path.
+    // Report only a few causes, because each one repeats the whole path.
     causes.invalid_each(&path, stated, faults.take(4).collect());
 }

@@ -23,13 +23,14 @@ use crate::validation::field::{Causes, FieldPath, invalid_cause};
 use crate::validation::meta::Finalizers;
 use crate::validation::meta::is_standard_or_qualified_finalizer;
 
-/// The attribute with the version in which an object is stored. No field selector can name it.
+/// The attribute that records the version in which an object is stored. Field selectors cannot use
+/// it.
 pub const STORED_VERSION: &str = "$version";
 
-/// The attribute with a hash of the version's schema at the time of an object's last write.
+/// The attribute that records a hash of the version's schema as of the object's last write.
 pub const STAMP: &str = "$stamp";
-/// After one of these errors the CEL rules do not run: their types and their cost estimate rely on
-/// the schema.
+/// The error reasons that prevent CEL rules from running, because the rules' types and cost
+/// estimates assume that the schema holds.
 const BLOCKING: [&str; 5] = [
     "FieldValueNotSupported",
     "FieldValueRequired",
@@ -38,8 +39,8 @@ const BLOCKING: [&str; 5] = [
     "FieldValueTypeInvalid",
 ];
 
-/// The rules of an item of `spec.versions`. They give each written object the attribute [`STAMP`]
-/// with the value `stamp`.
+/// Builds the rules for an entry of `spec.versions`. They set the [`STAMP`] attribute of each
+/// written object to `stamp`.
 pub fn rules(version: &Value, stamp: &str) -> Rules {
     let mut columns = vec![table::NAME];
     let mut cells = Vec::new();
@@ -60,6 +61,7 @@ pub fn rules(version: &Value, stamp: &str) -> Rules {
             cell: Cell::Row,
         });
     }
+    // As in Kubernetes, the Age column only appears if the CRD has no columns of its own.
     if cells.is_empty() {
         cells.push((
             JsonPath::parse(".metadata.creationTimestamp"),
@@ -100,10 +102,10 @@ pub fn rules(version: &Value, stamp: &str) -> Rules {
 struct CustomStrategy {
     root: Node,
     scale: Option<ScalePaths>,
-    /// The path and the type of each column behind the name. Kubernetes accepts a path that does
-    /// not parse.
+    /// The path and type of each column after the name. The path is `None` if it does not parse,
+    /// which Kubernetes accepts.
     cells: Vec<(Option<JsonPath>, String)>,
-    /// The attributes that say under which version and schema an object was written.
+    /// The attributes that record the version and schema under which an object was written.
     marks: Attributes,
 }
 
@@ -121,7 +123,7 @@ impl Strategy for CustomStrategy {
         _: &mut StrategyContext<'_>,
         object: &mut Value,
     ) -> Result<(), Status> {
-        // The client's status is dropped by now, but the schema may have a default for it.
+        // The client's status has been dropped by now, but the schema may have a default for it.
         if self.root.defaulted.iter().any(|name| name == "status") {
             self.root.apply_only_defaults(object);
         }
@@ -135,6 +137,8 @@ impl Strategy for CustomStrategy {
         old: &Value,
     ) -> Result<(), Status> {
         if context.subresource == "status" {
+            // A custom resource may have any top-level fields, so start from the old object instead
+            // of restoring only `spec`.
             let sent = std::mem::replace(object, old.clone());
             restore(object, &sent, "status");
             restore(&mut object["metadata"], &sent["metadata"], "managedFields");
@@ -214,7 +218,7 @@ impl Strategy for CustomStrategy {
 }
 
 fn warn(object: &Value, old: Option<&Value>, _: &str) -> Vec<String> {
-    /// Each warning is a header of the response.
+    /// The maximum number of finalizers to warn about. Each warning becomes a response header.
     const FINALIZERS_MAX: usize = 16;
     let known = old.map_or(&[][..], |old| items(&old["metadata"], "finalizers"));
     let finalizers = items(&object["metadata"], "finalizers")

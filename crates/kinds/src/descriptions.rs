@@ -1,6 +1,6 @@
-//! The descriptions of table columns: the published API documentation of their fields.
+//! Descriptions of table columns, taken from the published API documentation of their fields.
 //!
-//! They go over the wire as they are, so they are not to be reworded.
+//! Clients receive these strings verbatim, so do not reword them.
 
 pub(crate) const AGE: &str = "CreationTimestamp is a timestamp representing the server time when this object was created. It is not \
     guaranteed to be set in happens-before order across separate operations. Clients may not set this value. It is \

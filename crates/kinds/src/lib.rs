@@ -1,11 +1,13 @@
-//! The meaning of each kind: its defaults, its validation in Kubernetes' words, and its columns.
+//! The behavior of each kind: its defaults, its validation with Kubernetes' error messages, and its
+//! table columns.
 //!
-//! A kind is a [`rules::Rules`] value: [`builtin::rules_of`] has those of Kubernetes, and
-//! [`custom::rules`] compiles those of a CustomResourceDefinition. The verbs of `coracle-apiserver`
-//! call the rules. Nothing here parses a request or writes a response.
+//! A kind is described by a [`rules::Rules`] value. [`builtin::rules_of`] returns those of the
+//! built-in kinds, and [`custom::rules`] compiles those of a CustomResourceDefinition. The request
+//! handlers in `coracle-apiserver` call the rules. Nothing here parses a request or writes a
+//! response.
 //!
-//! The authorizer lives here too: it evaluates roles and bindings, and several kinds ask it about
-//! the writer of an object.
+//! The authorizer also lives here, because it evaluates roles and bindings, and because several
+//! kinds check the permissions of the user who writes an object.
 
 pub mod authorize;
 pub mod builtin;

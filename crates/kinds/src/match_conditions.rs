@@ -10,7 +10,7 @@ use serde_json::Value;
 use crate::validation::field::{Causes, FieldPath};
 use crate::validation::name::qualified_name;
 
-/// Kubernetes' bound on the conditions of one webhook or policy.
+/// Kubernetes' limit on the number of conditions in one webhook or policy.
 const CONDITIONS_MAX: usize = 64;
 
 /// Compiled conditions, each with its source.
@@ -72,16 +72,17 @@ impl Conditions {
         }
     }
 
-    /// Whether all conditions hold. One that is false decides, even where others fail.
+    /// Returns whether all conditions are true. A false condition wins even if others fail to
+    /// evaluate.
     ///
     /// # Errors
     ///
-    /// The errors of the expressions as one text. The failure policy decides their effect.
+    /// Returns the expressions' errors as one message. The failure policy decides their effect.
     pub fn hold(&self, variables: &Admission<'_>) -> Result<bool, String> {
         self.hold_within(variables, &mut { MATCH_CONDITIONS_BUDGET })
     }
 
-    /// The same, and subtracts the cost from `budget`.
+    /// Like [`Self::hold`], but subtracts the cost from `budget`.
     pub fn hold_within(&self, variables: &Admission<'_>, budget: &mut u64) -> Result<bool, String> {
         let inputs = variables.inputs();
         let mut errors = Vec::new();

@@ -1,6 +1,6 @@
 //! The defaults of a pod spec.
 //!
-//! Everything here may run again on its own result.
+//! All functions here are idempotent.
 
 use coracle_api::Quantity;
 use coracle_api::json::{default, default_zero, items_mut, object_mut, present_mut, set, text};
@@ -9,12 +9,11 @@ use serde_json::{Map, Value, json};
 use crate::qos;
 use crate::validation::resources::quantity;
 
-/// The permissions of files in volumes: 0644.
+/// The default permissions of files in volumes.
 const FILE_MODE: i64 = 0o644;
-/// The lists of containers in a spec.
 const CONTAINER_LISTS: [&str; 3] = ["containers", "initContainers", "ephemeralContainers"];
 
-/// Defaults of a template: its metadata and spec.
+/// Sets the defaults of a pod template.
 pub(crate) fn default_template(template: &mut Value) {
     object_mut(template, "metadata");
     if let Some(spec) = object_mut(template, "spec") {
@@ -22,7 +21,7 @@ pub(crate) fn default_template(template: &mut Value) {
     }
 }
 
-/// Defaults of any pod spec.
+/// Sets the defaults that apply to both pods and templates.
 pub(crate) fn default_spec(spec: &mut Value) {
     default_zero(spec, "dnsPolicy", "ClusterFirst");
     default_zero(spec, "restartPolicy", "Always");
@@ -49,7 +48,7 @@ pub(crate) fn default_spec(spec: &mut Value) {
     }
 }
 
-/// Defaults of a pod's own spec, beyond those of a template's.
+/// Sets the defaults of a pod's spec, including those that templates do not get.
 pub(crate) fn default_pod_spec(spec: &mut Value) {
     default_spec(spec);
     let host_network = spec["hostNetwork"] == true;
@@ -69,8 +68,8 @@ pub(crate) fn default_pod_spec(spec: &mut Value) {
     default(spec, "enableServiceLinks", true);
 }
 
-/// Completes the fields that admission gives to a defaulted spec: the account, amounts of
-/// LimitRanges, and the overhead.
+/// Sets the defaults again for the fields that admission adds to a spec: the service account,
+/// amounts from LimitRanges, and the overhead.
 pub(crate) fn default_admitted(spec: &mut Value) {
     mirror_service_account(spec);
     for list in ["containers", "initContainers"] {
@@ -90,7 +89,8 @@ pub(crate) fn default_admitted(spec: &mut Value) {
     }
 }
 
-/// `serviceAccount` is an old name of `serviceAccountName`, and is always shown beside it.
+/// Keeps the deprecated `serviceAccount` field in sync with `serviceAccountName`, which takes
+/// precedence.
 fn mirror_service_account(spec: &mut Value) {
     let mut name = text(spec, "serviceAccountName").to_owned();
     if name.is_empty() {
@@ -135,11 +135,13 @@ fn default_container(container: &mut Value) {
     }
 }
 
-/// `Always` for an image whose tag is `latest` or left out; an image by digest does not change.
+/// Returns the default pull policy: `Always` if the tag is `latest`, or if there is neither a tag
+/// nor a digest.
 fn pull_policy(image: &str) -> &'static str {
     let (name, digest) = image
         .split_once('@')
         .map_or((image, None), |(name, digest)| (name, Some(digest)));
+    // Look only at the last path segment, so that a registry's port is not mistaken for a tag.
     let last = name.rsplit('/').next().unwrap_or(name);
     match last.rsplit_once(':') {
         Some((_, "latest")) => "Always",
@@ -221,7 +223,7 @@ fn default_volume(volume: &mut Value) {
     }
 }
 
-/// A resource with a limit and no request gets the limit as its request.
+/// Defaults each missing request to the corresponding limit.
 fn default_requests(container: &mut Value) {
     let Some(Value::Object(limits)) = container["resources"].get("limits").cloned() else {
         return;
@@ -233,8 +235,8 @@ fn default_requests(container: &mut Value) {
     }
 }
 
-/// The requests of the whole pod, where only its limits are given: its containers' requests, else
-/// the limits.
+/// Defaults the pod-level requests if the pod has pod-level limits. A missing request becomes the
+/// containers' total request, or else the limit.
 fn default_pod_requests(spec: &mut Value) {
     let limits = spec["resources"]
         .get("limits")
@@ -254,7 +256,7 @@ fn default_pod_requests(spec: &mut Value) {
     }
 }
 
-/// Writes the amounts of `limits` and `requests` as Kubernetes does.
+/// Canonicalizes the amounts in `limits` and `requests`, as Kubernetes does.
 fn round_resources(resources: &mut Value) {
     for list in ["limits", "requests"] {
         if let Some(list) = present_mut(resources, list) {
@@ -263,7 +265,7 @@ fn round_resources(resources: &mut Value) {
     }
 }
 
-/// Writes amounts in their canonical form, rounded up to thousandths.
+/// Rewrites amounts in canonical form, rounded up to thousandths.
 pub(crate) fn round_list(list: &mut Value) {
     for amount in list.as_object_mut().into_iter().flat_map(Map::values_mut) {
         let Some(exact) = quantity(amount) else {
@@ -273,6 +275,7 @@ pub(crate) fn round_list(list: &mut Value) {
             .as_str()
             .map_or_else(|| amount.to_string(), str::to_owned);
         let rounded = Quantity::from_millis(exact.millis());
+        // Keep the original string if possible, because its suffix determines the canonical form.
         let text = if rounded == exact {
             text
         } else {

@@ -6,7 +6,8 @@ use coracle_api::{Registry, Resource};
 use coracle_cel::{Env, Type, Variable};
 use serde_json::Value;
 
-/// The variables of a policy's match conditions. Its other expressions also have `variables`.
+/// Returns the CEL environment for a policy's match conditions. Its other expressions can also use
+/// `variables`.
 pub fn env_of(spec: &Value) -> Env {
     if spec["paramKind"].is_null() {
         Env::admission()
@@ -29,7 +30,7 @@ pub fn group_and_version(kind: &Value) -> (&str, &str) {
     api_version.split_once('/').unwrap_or(("", api_version))
 }
 
-/// The served resource of a `ParamKind`.
+/// Returns the resource that serves a `ParamKind`, if any.
 pub fn resource_of<'r>(registry: &'r Registry, kind: &Value) -> Option<&'r Resource> {
     let (group, version) = group_and_version(kind);
     registry.by_gvk(group, version, text(kind, "kind"))

@@ -12,12 +12,13 @@ use serde_json::Value;
 
 use crate::validation::resources::{quantity, quantity_text};
 
-/// `Guaranteed`, `Burstable` or `BestEffort`; only processor and memory count.
+/// Returns `Guaranteed`, `Burstable` or `BestEffort`. Only CPU and memory count.
 pub(crate) fn class_of(spec: &Value) -> &'static str {
     let mut requests = Amounts::new();
     let mut limits = Amounts::new();
     let mut all_limited = true;
     let whole = &spec["resources"];
+    // Pod-level resources take precedence over those of the containers.
     let lists: Vec<&Value> = if has_any(whole) {
         vec![whole]
     } else {
@@ -40,10 +41,10 @@ pub(crate) fn class_of(spec: &Value) -> &'static str {
     }
 }
 
-/// The total requests of a pod's containers: the sum over concurrent containers, or more where an
-/// init container needs more.
+/// Returns the total requests of a pod's containers: the sum over those that run concurrently, or
+/// an init container's request if that is higher.
 pub(crate) fn requested_by_containers(spec: &Value) -> BTreeMap<String, Value> {
-    // A sum is written in the form of the first amount in it: `64Mi` and `1Gi` make `1088Mi`.
+    // A sum keeps the format of its first amount: `64Mi` plus `1Gi` is `1088Mi`.
     let mut forms = BTreeMap::<String, String>::new();
     for (name, amount) in
         pod::containers(spec).flat_map(|container| entries(&container["resources"], "requests"))
@@ -86,6 +87,7 @@ fn counted<'a>(resources: &'a Value, list: &str) -> impl Iterator<Item = (&'a St
         })
 }
 
+/// Adds the CPU and memory amounts in `list` to `sums`, and returns how many of the two were set.
 fn add(sums: &mut Amounts, resources: &Value, list: &str) -> usize {
     let mut count = 0;
     for (name, amount) in counted(resources, list) {

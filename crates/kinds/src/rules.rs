@@ -1,9 +1,10 @@
-//! The rules of a kind, as data: defaults, checks of fields, selectable fields, columns, and how
-//! the verbs treat it.
+//! The rules of a kind, as data: defaults, field checks, selectable fields, columns, and how the
+//! API verbs treat it.
 //!
-//! A built-in kind fills a [`Rules`] in its file of `kinds/`; a CustomResourceDefinition fills one
-//! at run time. The verbs see no difference. The parts that a kind has to compute are hooks of its
-//! [`Strategy`], which run after the data.
+//! Each built-in kind defines its [`Rules`] in a module of `builtin`, and a
+//! CustomResourceDefinition's are built at run time. The request handlers treat both alike. Logic
+//! that cannot be expressed as data goes into the hooks of a [`Strategy`], which run after the
+//! declarative rules.
 
 mod check;
 mod column;
@@ -26,10 +27,10 @@ use crate::validation::field::{Causes, FieldPath, same};
 use crate::validation::meta::Finalizers;
 use crate::validation::name::NameRule;
 
-/// A text of the program, or one that was read at run time.
+/// A string that is either static or read at run time.
 pub type Text = Cow<'static, str>;
 
-/// Which changes raise `metadata.generation`.
+/// The changes that increment `metadata.generation`.
 #[derive(Clone, Copy, Debug)]
 pub enum Generation {
     /// The objects have no generation.
@@ -38,7 +39,7 @@ pub enum Generation {
     Of(&'static [&'static str]),
     /// A change outside `metadata`, as for custom resources.
     Content,
-    /// The function decides from the new and the old object.
+    /// A function that compares the new object with the old one.
     Computed(fn(&Value, &Value) -> bool),
 }
 
@@ -47,15 +48,14 @@ impl Generation {
     pub const SPEC: Self = Self::Of(&["spec"]);
 }
 
-/// The value of a field that the client left out.
+/// The default value of a field that the client omitted.
 #[derive(Clone, Debug)]
 pub struct FieldDefault {
-    /// Names parted by dots; `[]` after a name stands for each item. An absent parent gets no
-    /// default.
+    /// A dot-separated path, where `[]` after a name means each item of the list. The default is
+    /// not applied if the parent is absent.
     pub path: Text,
-    /// The value.
     pub value: Value,
-    /// Whether an empty text or a zero also counts as absent, as for a Go field that is no pointer.
+    /// Whether an empty string or zero also counts as absent, as for a non-pointer field in Go.
     pub replaces_zero: bool,
 }
 
@@ -68,7 +68,7 @@ pub fn default(path: impl Into<Text>, value: impl Into<Value>) -> FieldDefault {
     }
 }
 
-/// A default for a field that is absent, null, an empty text or zero.
+/// A default for a field that is absent, null, an empty string or zero.
 pub fn default_zero(path: impl Into<Text>, value: impl Into<Value>) -> FieldDefault {
     FieldDefault {
         replaces_zero: true,
@@ -76,18 +76,18 @@ pub fn default_zero(path: impl Into<Text>, value: impl Into<Value>) -> FieldDefa
     }
 }
 
-/// A field that field selectors may name.
+/// A field that can be used in field selectors.
 #[derive(Clone, Debug)]
 pub struct Selectable {
     /// The name in a selector.
     pub name: Text,
-    /// The place of the value: names parted by dots.
+    /// The dot-separated path of the value.
     pub path: Text,
-    /// The value where the field is absent.
+    /// The value to use if the field is absent.
     pub absent: &'static str,
 }
 
-/// A selectable field that is named by its path, and empty where it is absent.
+/// A selectable field whose name is its path, and whose value is empty if the field is absent.
 pub fn selectable(path: impl Into<Text>) -> Selectable {
     let path = path.into();
     Selectable {
@@ -100,45 +100,46 @@ pub fn selectable(path: impl Into<Text>) -> Selectable {
 /// The rules of a kind. Values are whole objects with `kind` and `apiVersion`.
 #[derive(Debug)]
 pub struct Rules {
-    /// The form of `metadata.name`.
+    /// The required format of `metadata.name`.
     pub name_rule: NameRule,
-    /// The form of finalizers.
+    /// The required format of finalizers.
     pub finalizers: Finalizers,
-    /// Which changes raise `metadata.generation`, which starts at 1.
+    /// The changes that increment `metadata.generation`, which starts at 1.
     pub generation: Generation,
-    /// Whether a PUT without `metadata.resourceVersion` overwrites the object; otherwise the server
-    /// refuses it.
+    /// Whether a PUT without `metadata.resourceVersion` overwrites the object. If not, the server
+    /// rejects it.
     pub unconditional_update: bool,
-    /// Whether DELETE answers with the object even when it is gone; otherwise with a `Status`.
+    /// Whether DELETE returns the deleted object rather than a `Status`.
     pub returns_deleted: bool,
-    /// Whether dependents stay when a deletion names no propagation policy.
+    /// Whether dependents are orphaned when a deletion specifies no propagation policy.
     pub orphans_by_default: bool,
     /// The JSON pointer of the pod template, for its defaults and for Pod Security. It is empty for
     /// a pod itself.
     pub pod_template: Option<&'static str>,
-    /// Texts for `Warning` headers about valid but probably unintended fields. It gets the new
-    /// object, the old one and the subresource.
+    /// Returns `Warning` headers about valid but probably unintended fields, given the new object,
+    /// the old one and the subresource.
     pub warnings: fn(&Value, Option<&Value>, &str) -> Vec<String>,
-    /// The warning that every answer about a deprecated kind carries.
+    /// The warning to add to every response for a deprecated kind.
     pub deprecation: Option<Text>,
-    /// The `status` of a new object (null for none), if only subresources may write it. `/status`
-    /// then leaves `spec` alone.
+    /// The `status` of a new object (null for none). If this is `Some`, only subresources may write
+    /// the status, and `/status` cannot change the `spec`.
     pub initial_status: Option<Value>,
     /// Defaults, applied in this order on every write.
     pub defaults: Vec<FieldDefault>,
-    /// Checks of a write to the object itself, in the order of their causes.
+    /// Checks for a write to the object itself, in the order in which their errors are reported.
     pub fields: Vec<FieldRule>,
     /// Checks of a write to `/status`.
     pub status_fields: Vec<FieldRule>,
     /// The selectable fields beyond `metadata.name` and `metadata.namespace`.
     pub selectable: Vec<Selectable>,
-    /// The message about a field selector on any other field, for which `{}` stands.
+    /// The error message for a field selector on any other field. `{}` is replaced by the field's
+    /// name.
     pub not_selectable: &'static str,
     /// The columns of a Table.
     pub columns: Vec<Column>,
-    /// The fields that the cells read: a Table of many objects decodes no others.
+    /// The fields that the columns read. Only these are decoded for a Table of many objects.
     pub row_fields: Fields,
-    /// The code of the kind.
+    /// The kind's custom logic.
     pub strategy: Box<dyn Strategy>,
 }
 
@@ -148,12 +149,13 @@ struct NoCode;
 impl Strategy for NoCode {}
 
 impl Rules {
-    /// The rules of a kind that adds nothing, with the columns of Kubernetes' default convertor.
+    /// Returns the rules of a kind without special behavior, with the columns of Kubernetes'
+    /// default table converter.
     pub fn plain() -> Self {
         Self::with(NoCode)
     }
 
-    /// The same with hooks.
+    /// Like [`Self::plain`], but with a strategy.
     pub fn with(strategy: impl Strategy + 'static) -> Self {
         Self::with_boxed(Box::new(strategy))
     }
@@ -190,8 +192,8 @@ impl Rules {
         self.strategy.default(object);
     }
 
-    /// The same after a server-side apply. A custom object keeps its nulls then, so that validation
-    /// refuses them as in Kubernetes.
+    /// Fills in defaults after a server-side apply. A custom resource keeps its nulls in that case,
+    /// so that validation rejects them as in Kubernetes.
     pub fn default_applied(&self, object: &mut Value) {
         self.fill(object);
         self.strategy.default_applied(object);
@@ -201,6 +203,7 @@ impl Rules {
         for default in &self.defaults {
             path::fill(object, &default.path, default);
         }
+        // The empty pointer means a pod itself, whose strategy sets its own defaults.
         if let Some(template) = self
             .pod_template
             .filter(|at| !at.is_empty())
@@ -219,7 +222,7 @@ impl Rules {
         self.strategy.admit(context, object)
     }
 
-    /// Makes a new object ready for validation.
+    /// Prepares a new object for validation.
     pub fn prepare_create(
         &self,
         context: &mut StrategyContext<'_>,
@@ -232,7 +235,7 @@ impl Rules {
         self.strategy.prepare_create(context, object)
     }
 
-    /// Puts back the fields that this (sub)resource may not change.
+    /// Restores the fields that this resource or subresource may not change.
     pub fn prepare_update(
         &self,
         context: &mut StrategyContext<'_>,
@@ -249,8 +252,8 @@ impl Rules {
         self.strategy.prepare_update(context, object, old)
     }
 
-    /// The errors of a new object (without `old`) or of an update. [`crate::validation::meta`]
-    /// checks the metadata.
+    /// Validates a new object (`old` is `None`) or an update. [`crate::validation::meta`] checks
+    /// the metadata separately.
     pub fn validate(&self, object: &Value, old: Option<&Value>, subresource: &str) -> Vec<Cause> {
         let rules = if subresource == "status" {
             &self.status_fields
@@ -273,7 +276,7 @@ impl Rules {
         self.strategy.validate_delete(context, object)
     }
 
-    /// The warnings about a new object (without `old`) or an update.
+    /// Returns the warnings for a new object (`old` is `None`) or an update.
     pub fn warnings(&self, object: &Value, old: Option<&Value>, subresource: &str) -> Vec<String> {
         (self.warnings)(object, old, subresource)
     }
@@ -293,7 +296,7 @@ impl Rules {
         !matches!(self.generation, Generation::None)
     }
 
-    /// Whether the change from `old` to `new` raises `metadata.generation`.
+    /// Returns whether the change from `old` to `new` increments `metadata.generation`.
     pub fn generation_changed(&self, new: &Value, old: &Value) -> bool {
         match self.generation {
             Generation::None => false,
@@ -311,12 +314,13 @@ impl Rules {
         }
     }
 
-    /// Whether a field selector may name this field, beside name and namespace.
+    /// Returns whether this is one of the kind's own selectable fields, which exclude the name and
+    /// namespace.
     pub fn is_selectable(&self, name: &str) -> bool {
         self.selectable.iter().any(|field| field.name == name)
     }
 
-    /// The value of every selectable field, empty ones too.
+    /// Returns the value of every selectable field, including empty ones.
     pub fn attributes(&self, object: &Value) -> Attributes {
         self.attributes_under(object, "")
     }
@@ -331,6 +335,7 @@ impl Rules {
             .iter()
             .filter(|field| is_wanted(&field.name))
         {
+            // A value that the strategy computed takes precedence over the one at the field's path.
             attributes.entry(field.name.to_string()).or_insert_with(|| {
                 match json::at(object, &field.path) {
                     Value::Null => field.absent.to_owned(),

@@ -1,6 +1,7 @@
-//! The hooks for the parts of a kind that are code. Its data is in [`crate::rules::Rules`].
+//! Hooks for a kind's custom logic. Its declarative rules are in [`crate::rules::Rules`].
 //!
-//! A strategy is pure: it looks at values and at a view, and changes the value it is given.
+//! A strategy does no I/O: it reads values and a view, and modifies only the object that it is
+//! given.
 
 use std::fmt;
 use std::net::Ipv4Addr;
@@ -20,11 +21,9 @@ use crate::validation::field::Causes;
 pub struct Ranges {
     /// The first address of the service range.
     pub service_network: Ipv4Addr,
-    /// Its prefix length.
     pub service_prefix: u8,
-    /// The first address of the pod range; nodes get a /24 each, unless they ask for more.
+    /// The first address of the pod range. Each node gets a /24, unless it asks for more.
     pub pod_network: Ipv4Addr,
-    /// Its prefix length.
     pub pod_prefix: u8,
     /// The lowest and highest node port.
     pub node_ports: (u16, u16),
@@ -42,11 +41,11 @@ impl Default for Ranges {
     }
 }
 
-/// The parts of a cluster that a test's API server may lack. A real cluster has them all.
+/// The components that a test's API server may run without. A real cluster has all of them.
 #[derive(Clone, Copy, Debug)]
 pub struct Components {
-    /// The work of kube-controller-manager and kube-scheduler. Without it, the cluster does only
-    /// what kube-apiserver does.
+    /// The equivalents of kube-controller-manager and kube-scheduler. Without them, the cluster
+    /// does only what kube-apiserver does.
     pub controllers: bool,
     /// The admission plugin `ServiceAccount`, which gives a pod its account and its token.
     pub service_account_admission: bool,
@@ -61,8 +60,8 @@ impl Default for Components {
     }
 }
 
-/// Pure functions over DER. The driver supplies them, because the library behind them links a
-/// source of randomness.
+/// Pure functions that parse DER. The driver supplies them, because the library that implements
+/// them links in a source of randomness.
 #[derive(Clone, Copy, Debug)]
 pub struct X509Parser {
     /// Verifies the signature of a certificate request, and returns whether its subject names this
@@ -75,30 +74,26 @@ pub struct X509Parser {
 /// The inputs of a strategy.
 #[derive(Debug)]
 pub struct StrategyContext<'a> {
-    /// The state.
     pub view: &'a View,
-    /// The time.
     pub now: Now,
     /// For generated names.
     pub rng: &'a mut Rng,
     /// The ranges to allocate from.
     pub ranges: &'a Ranges,
-    /// The parts that the cluster has.
     pub components: Components,
     /// The driver's X.509 parser, if it has one.
     pub x509: Option<X509Parser>,
     /// The permissions in the view.
     pub access: Access<'a>,
-    /// The request (its user, its query).
     pub request: &'a Request,
     /// The subresource of the request: empty for the object itself, or `status`, `scale`, ...
     pub subresource: &'a str,
-    /// Texts for `Warning` headers are pushed here.
+    /// Collects the messages for `Warning` headers.
     pub warnings: &'a mut Vec<String>,
 }
 
-/// The code of a kind. Values are whole objects with `kind` and `apiVersion`, in the storage
-/// version.
+/// The custom logic of a kind. Values are whole objects with `kind` and `apiVersion`, in the
+/// storage version.
 pub trait Strategy: fmt::Debug + Send + Sync {
     /// Fills in omitted fields, on every write; it must be idempotent.
     fn default(&self, object: &mut Value) {
@@ -139,7 +134,8 @@ pub trait Strategy: fmt::Debug + Send + Sync {
         Ok(())
     }
 
-    /// Whether an object may be deleted at all: admission's last word before a deletion begins.
+    /// Decides whether an object may be deleted. This is the last admission check before a deletion
+    /// begins.
     fn validate_delete(
         &self,
         context: &mut StrategyContext<'_>,
@@ -149,8 +145,8 @@ pub trait Strategy: fmt::Debug + Send + Sync {
         Ok(())
     }
 
-    /// Validates a new object (without `old`) or an update, in Kubernetes' words and order.
-    /// [`crate::validation::meta`] has already checked the metadata.
+    /// Validates a new object (`old` is `None`) or an update, with the same errors in the same
+    /// order as Kubernetes. [`crate::validation::meta`] has already checked the metadata.
     fn validate(
         &self,
         object: &Value,
@@ -161,8 +157,8 @@ pub trait Strategy: fmt::Debug + Send + Sync {
         let _ = (object, old, subresource, causes);
     }
 
-    /// The allocations and releases of a write. The object's `Put` is the first write of its
-    /// transaction.
+    /// Returns the allocations and releases that a write needs. The object's `Put` is the first
+    /// write in its transaction.
     fn deferred_ops(
         &self,
         context: &mut StrategyContext<'_>,
@@ -173,22 +169,22 @@ pub trait Strategy: fmt::Debug + Send + Sync {
         Vec::new()
     }
 
-    /// The values of the selectable fields that are computed, and not read from their path.
+    /// Returns the selectable fields whose values are computed rather than read from a path.
     fn attributes(&self, object: &Value) -> Attributes {
         let _ = object;
         Attributes::new()
     }
 
-    /// The whole row, for a kind whose cells depend on each other. A row without cells leaves them
-    /// to the columns.
+    /// Computes the whole row, for a kind whose cells depend on each other. If the row has no
+    /// cells, each column computes its own.
     fn row(&self, object: &Value, now: Now) -> Row {
         let _ = (object, now);
         Row::default()
     }
 }
 
-/// Restores the metadata that a client changes. The right to a subresource must not change labels
-/// or owners.
+/// Restores the metadata that clients can edit. Permission to write a subresource must not allow
+/// changing labels or owners.
 pub(crate) fn restore_metadata(object: &mut Value, old: &Value) {
     for field in ["labels", "annotations", "finalizers", "ownerReferences"] {
         restore(&mut object["metadata"], &old["metadata"], field);

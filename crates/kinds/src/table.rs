@@ -24,7 +24,7 @@ pub(crate) const CONTAINERS: Column =
     wide("Containers", "Names of each container in the template.").showing(Cell::Computed(
         |object, _| joined(&object["spec"]["template"]["spec"], "containers", "name").into(),
     ));
-/// Their images.
+/// The images of the containers in `spec.template`.
 pub(crate) const IMAGES: Column = wide(
     "Images",
     "Images referenced by each container in the template.",
@@ -76,7 +76,6 @@ pub(crate) const fn wide(name: &'static str, description: &'static str) -> Colum
     column(name, "string", description).wide()
 }
 
-/// A row of cells.
 pub(crate) fn row<const N: usize>(cells: [Value; N]) -> Row {
     Row {
         cells: cells.into(),
@@ -84,39 +83,38 @@ pub(crate) fn row<const N: usize>(cells: [Value; N]) -> Row {
     }
 }
 
-/// The object's name.
 pub(crate) fn name(object: &Value) -> Value {
     text(&object["metadata"], "name").into()
 }
 
-/// The object's age.
 pub(crate) fn age(object: &Value, now: Now) -> Value {
     since(&object["metadata"]["creationTimestamp"], now).into()
 }
 
-/// The time since a recorded one: `<unknown>` where there is none, `<invalid>` where it lies ahead.
+/// Formats the time since a timestamp. Returns `<unknown>` if there is none, and `<invalid>` if it
+/// is in the future.
 pub(crate) fn since(time: &Value, now: Now) -> String {
     let Some(time) = time.as_str().and_then(|text| Timestamp::parse(text).ok()) else {
         return "<unknown>".into();
     };
-    // Clocks differ a little, and recorded times have whole seconds.
+    // Allow for a little clock skew, and for timestamps having only whole seconds.
     if time.saturating_since(now.wall).as_secs() > 1 {
         return "<invalid>".into();
     }
     human_duration(now.wall.saturating_since(time))
 }
 
-/// A number, zero where it is absent.
+/// Returns the number, or zero if it is absent.
 pub(crate) fn number(value: &Value) -> Value {
     value.as_i64().unwrap_or(0).into()
 }
 
-/// A text, or the placeholder if it is empty.
+/// Returns the string, or the placeholder if it is empty.
 pub(crate) fn or<'a>(text: &'a str, none: &'a str) -> &'a str {
     if text.is_empty() { none } else { text }
 }
 
-/// One field of each item of a list, parted by commas; the items themselves where `field` is empty.
+/// Joins one field of each list item with commas. Items that are strings are used as they are.
 pub(crate) fn joined(value: &Value, list: &str, field: &str) -> String {
     let cells = items(value, list)
         .iter()
@@ -136,7 +134,7 @@ pub(crate) fn selector(selector: &Value) -> String {
     }
 }
 
-/// A map of labels as `a=b,c=d`, `<none>` where it is empty.
+/// Formats a label map as `a=b,c=d`, or as `<none>` if it is empty.
 pub(crate) fn labels(object: &Value, field: &str) -> String {
     let pairs: Vec<String> = entries(object, field)
         .map(|(key, value)| format!("{key}={}", value.as_str().unwrap_or_default()))
@@ -144,7 +142,7 @@ pub(crate) fn labels(object: &Value, field: &str) -> String {
     or(&pairs.join(","), "<none>").to_owned()
 }
 
-/// The first three of a list, and how many more there are.
+/// Formats the first three items of a list, followed by the number of remaining ones.
 pub(crate) fn with_more(list: &[impl Borrow<str>], none: &str) -> String {
     const SHOWN: usize = 3;
     if list.is_empty() {

@@ -1,4 +1,4 @@
-//! Shared by the tests of the kinds: a small world, and the output of checks and rows.
+//! Helpers for the tests of the kinds: a small cluster state, and formatting of errors and rows.
 
 use coracle_api::{
     Attributes, Cause, GroupResource, Method, Object, ObjectKey, Request, Status, UserInfo,
@@ -11,7 +11,7 @@ use crate::authorize::Authorizer;
 use crate::rules::Rules;
 use crate::strategy::{Ranges, StrategyContext};
 
-/// A state to prepare writes against.
+/// A cluster state to prepare writes against.
 pub(crate) struct World {
     store: Store,
     rng: Rng,
@@ -135,7 +135,7 @@ impl World {
     }
 }
 
-/// The time of every test: 2026-11-22T10:31:34Z.
+/// The fixed current time in all tests.
 pub(crate) fn now() -> Now {
     Now {
         wall: Timestamp::parse("2026-11-22T10:31:34Z").unwrap(),
@@ -143,7 +143,7 @@ pub(crate) fn now() -> Now {
     }
 }
 
-/// Causes as Kubernetes prints them.
+/// Formats causes as Kubernetes prints them.
 pub(crate) fn texts(causes: Vec<Cause>) -> Vec<String> {
     causes
         .into_iter()
@@ -151,10 +151,10 @@ pub(crate) fn texts(causes: Vec<Cause>) -> Vec<String> {
         .collect()
 }
 
-/// The cells of an object's row, as many as there are columns.
+/// Returns the cells of an object's row, and asserts that there is one per column.
 #[track_caller]
 pub(crate) fn cells(rules: &Rules, object: &Value) -> Value {
-    // As a Table reads it.
+    // Decode only `row_fields`, as a real Table does, to catch a column that reads any other field.
     let object = rules
         .row_fields
         .read(object.to_string().as_bytes())

@@ -1,9 +1,8 @@
-//! Validation in Kubernetes' words and order: the checks for every kind, and the parts that several
-//! kinds share.
+//! Validation with the same errors, in the same order, as Kubernetes. This module has the checks
+//! for all kinds and the parts that several kinds share.
 //!
-//! A check looks at JSON values that are typed already (strict decoding has seen them); a field of
-//! a wrong type counts as absent. Nothing here looks at the state: checks that need it belong to
-//! admission.
+//! The checks run on JSON that has already passed strict decoding, and treat a field of the wrong
+//! type as absent. They never read the cluster's state: checks that need it belong to admission.
 
 pub mod field;
 pub mod label;

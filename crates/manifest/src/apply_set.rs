@@ -1,5 +1,4 @@
-//! The parent of an ApplySet: the object that records in which kinds and namespaces the set has
-//! members.
+//! The parent of an ApplySet, which records the kinds and namespaces in which the set has members.
 //!
 //! The labels and annotations are those of KEP-3659, as kubectl writes them.
 
@@ -23,20 +22,20 @@ use super::options::ApplyOptions;
 use super::refusal::mistake;
 use super::report::ApplyOutcome;
 
-/// The label of a member, with the ID of its set.
+/// The label that holds the set's ID on a member.
 const PART_OF: &str = "applyset.kubernetes.io/part-of";
-/// The label of a parent, with the ID of its set.
+/// The label that holds the set's ID on the parent.
 const ID: &str = "applyset.kubernetes.io/id";
 /// The label of a CRD whose objects may be parents.
 const IS_PARENT_TYPE: &str = "applyset.kubernetes.io/is-parent-type";
 const TOOLING: &str = "applyset.kubernetes.io/tooling";
 const KINDS: &str = "applyset.kubernetes.io/contains-group-kinds";
-/// What kubectl 1.27 wrote in place of [`KINDS`].
+/// The annotation that kubectl 1.27 wrote instead of [`KINDS`].
 const RESOURCES: &str = "applyset.kubernetes.io/contains-group-resources";
 const NAMESPACES: &str = "applyset.kubernetes.io/additional-namespaces";
 
-/// kubectl refuses the sets of any other tool, and ignores the version. So a set that both can
-/// manage has to carry its name.
+/// kubectl rejects sets that belong to any other tool, but ignores the version. A set that both can
+/// manage must therefore carry kubectl's name.
 const TOOL: &str = "kubectl";
 const TOOL_VERSION: &str = concat!("v1.36.0+coracle.", env!("CARGO_PKG_VERSION"));
 /// kubectl warns of a conflict if another manager owns the parent's fields.
@@ -46,15 +45,15 @@ const FIELD_MANAGER: &str = "kubectl-applyset";
 pub(super) struct ApplySet {
     pub(super) parent: Parent,
     id: String,
-    /// The record at the start of the call. Only there can be members to prune.
+    /// The scope recorded at the start of the call. Members to prune can only be there.
     pub(super) earlier: Scope,
-    /// The record that covers the earlier members and those of this call.
+    /// The scope that covers both the earlier members and those of this call.
     widened: Scope,
-    /// The record in the cluster; `None` while the parent does not exist.
+    /// The scope currently stored in the cluster, or `None` while the parent does not exist.
     stored: Option<Scope>,
 }
 
-/// The object that stands for a set.
+/// The object that represents a set.
 pub(super) struct Parent {
     pub(super) resource: Resource,
     /// Empty for a cluster-scoped parent.
@@ -64,12 +63,12 @@ pub(super) struct Parent {
     pub(super) uid: String,
 }
 
-/// Where a set may have members.
+/// The kinds and namespaces in which a set may have members.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub(super) struct Scope {
-    /// Such as `ConfigMap` and `Deployment.apps`.
+    /// Kinds such as `ConfigMap` and `Deployment.apps`.
     pub(super) kinds: BTreeSet<String>,
-    /// The namespaces beside the parent's own.
+    /// The namespaces other than the parent's own.
     pub(super) namespaces: BTreeSet<String>,
 }
 
@@ -107,12 +106,12 @@ impl ApplySet {
         })
     }
 
-    /// The label selector of the members.
+    /// Returns the label selector that matches the set's members.
     pub(super) fn selector(&self) -> String {
         format!("{PART_OF}={}", self.id)
     }
 
-    /// Marks the metadata of a configuration as a member's.
+    /// Adds the membership label to an object's metadata.
     pub(super) fn label(&self, metadata: &mut Value) -> Result<(), Status> {
         let Some(labels) = json::object_mut(metadata, "labels") else {
             return Ok(());
@@ -127,10 +126,10 @@ impl ApplySet {
         Ok(())
     }
 
-    /// Records the kind and the namespace of an object before its write, so that an interrupted
+    /// Records an object's kind and namespace before the object is written, so that an interrupted
     /// call loses no member.
     ///
-    /// A kind is recorded only once the cluster serves it, because kubectl refuses a parent that
+    /// A kind is only recorded once the cluster serves it, because kubectl rejects a parent that
     /// names an unknown kind.
     pub(super) async fn include(
         &mut self,
@@ -139,8 +138,8 @@ impl ApplySet {
         namespace: Option<&str>,
     ) -> Result<(), Status> {
         self.widened.add(&self.parent, entry, namespace);
-        // A new parent needs its namespace first. The next write of the parent records that one
-        // too.
+        // A new parent cannot be created before its namespace. The next write of the parent records
+        // that Namespace too.
         let is_too_early = self.stored.is_none() && self.parent.lives_in(entry);
         if is_too_early || self.stored.as_ref() == Some(&self.widened) {
             return Ok(());
@@ -150,7 +149,7 @@ impl ApplySet {
         Ok(())
     }
 
-    /// Narrows the record to the applied and the spared items.
+    /// Narrows the recorded scope to the items that were applied or spared from pruning.
     pub(super) async fn narrow(
         &self,
         caller: &Caller,
@@ -271,7 +270,7 @@ impl Parent {
         self.resource.path(&self.namespace, &self.name)
     }
 
-    /// Whether an object is the Namespace of this parent.
+    /// Returns whether `entry` is the Namespace that contains this parent.
     pub(super) fn lives_in(&self, entry: &Entry) -> bool {
         entry.is_namespace() && entry.name == self.namespace
     }
@@ -289,7 +288,7 @@ enum ParentError {
 }
 
 impl Scope {
-    /// Reads the metadata of a parent, whose set must have this ID.
+    /// Reads the scope from a parent's metadata, and checks that the set has this ID.
     fn recorded(registry: &Registry, metadata: &Value, id: &str) -> Result<Self, ParentError> {
         let annotations = &metadata["annotations"];
         let tooling = annotations[TOOLING]

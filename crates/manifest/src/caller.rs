@@ -1,5 +1,5 @@
-//! Requests in a user's name. Each passes the member's router, so it is authorized, queued, audited
-//! and counted like the user's own.
+//! Sends requests on a user's behalf. Each goes through the member's router, so it is authorized,
+//! queued, audited and counted like the user's own.
 
 use std::time::Duration;
 
@@ -15,18 +15,18 @@ use serde_json::Value;
 use tokio::sync::watch;
 use tower::ServiceExt as _;
 
-/// The bytes of one answer. An aggregated server could send any number.
+/// The maximum size of a response, in bytes. An aggregated server could otherwise send any amount.
 const ANSWER_BYTES_MAX: usize = 16 << 20;
-/// How often a request is sent while the answer is 429 with `Retry-After`, and the pause between
-/// two tries.
+/// The maximum number of attempts while the response is a 429 with `Retry-After`.
 const TRIES_MAX: u32 = 5;
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
-/// Asks for a list without the objects' contents. An aggregated server may not have that form.
+/// The `Accept` header for a metadata-only list. It falls back to JSON, because an aggregated
+/// server may not support that form.
 const METADATA_LIST: &str =
     "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1,application/json";
 
-/// A user at one member.
+/// A user's access to one member.
 #[expect(
     missing_debug_implementations,
     reason = "its headers may hold credentials"
@@ -34,20 +34,20 @@ const METADATA_LIST: &str =
 pub struct Caller {
     pub router: axum::Router,
     pub views: watch::Receiver<View>,
-    /// Name the user, and mark a client from outside the process.
+    /// The extensions that identify the user and mark a client as external to the process.
     pub extensions: http::Extensions,
-    /// Carry an impersonation and the user agent.
+    /// The impersonation and user agent headers.
     pub headers: http::HeaderMap,
 }
 
-/// A successful answer.
+/// A successful response.
 pub(crate) struct Answer {
     pub(crate) code: u16,
     pub(crate) value: Value,
     pub(crate) warnings: Vec<String>,
 }
 
-/// Why a wait has ended without its result.
+/// Why a wait ended without a result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Interrupted {
     Timeout,
@@ -55,8 +55,8 @@ pub enum Interrupted {
 }
 
 impl Caller {
-    /// Sends a request. `path` is not encoded yet. The body of a PATCH is a configuration to apply,
-    /// and any other is JSON.
+    /// Sends a request. `path` must not be percent-encoded. The body of a PATCH is sent as a
+    /// server-side apply, and any other body as JSON.
     pub(crate) async fn send(
         &self,
         method: http::Method,
@@ -118,6 +118,8 @@ impl Caller {
                 ..status
             });
         }
+        // A warning header has the form `299 - "text"`, and the quoted part parses as a JSON
+        // string.
         let warnings = head
             .headers
             .get_all(http::header::WARNING)
@@ -140,7 +142,7 @@ impl Caller {
             .map(|answer| answer.value)
     }
 
-    /// The object or document at a path; `None` after a 404.
+    /// Fetches the object or document at a path. Returns `None` on a 404.
     pub(crate) async fn find(&self, path: &str) -> Result<Option<Value>, Status> {
         match self.get(path, "").await {
             Err(status) if status.code == 404 => Ok(None),
@@ -148,7 +150,7 @@ impl Caller {
         }
     }
 
-    /// A list whose items may have only their metadata.
+    /// Fetches a list whose items may contain only their metadata.
     pub(crate) async fn list_metadata(&self, path: &str, query: &str) -> Result<Value, Status> {
         let mut headers = self.headers.clone();
         headers.insert(
@@ -160,8 +162,8 @@ impl Caller {
             .map(|answer| answer.value)
     }
 
-    /// The sentence of `coracle why`; `None` where the kind has none, or the user may not read the
-    /// object.
+    /// Returns the cause that `coracle why` would print, or `None` if the kind is unsupported or
+    /// the user may not read the object.
     pub async fn why(&self, key: &ObjectKey) -> Option<String> {
         let target = Explain.target(&ExplainParameters {
             kind: key.resource.to_string(),
@@ -177,7 +179,7 @@ impl Caller {
         self.views.borrow().clone()
     }
 
-    /// Waits until `look` finds something in the member's state. It looks at least once.
+    /// Waits until `look` finds something in the member's state. `look` is called at least once.
     pub async fn until<T>(
         &self,
         timeout: Duration,
@@ -186,7 +188,8 @@ impl Caller {
         let mut views = self.views.clone();
         let found = async {
             loop {
-                // A borrowed view would stop the brain while `look` runs.
+                // Clone the view, because holding the borrow would block the control loop while
+                // `look` runs.
                 let view = views.borrow_and_update().clone();
                 if let Some(found) = look(&view) {
                     return Ok(found);

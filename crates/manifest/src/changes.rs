@@ -1,4 +1,4 @@
-//! The changes that a manifest makes, and the refusals that they may cure.
+//! Tracks the changes that a manifest makes, and decides which rejections they may resolve.
 
 use std::collections::BTreeSet;
 
@@ -10,16 +10,16 @@ use super::item::Item;
 use super::refusal::Obstacle;
 use super::report::ApplyOutcome;
 
-/// The kinds that give permissions.
+/// The kinds that grant permissions.
 const PERMISSIONS: &[&str] = &["ClusterRole", "ClusterRoleBinding", "Role", "RoleBinding"];
-/// The kinds that change other objects before their validation.
+/// The kinds that mutate other objects before validation.
 const MUTATORS: &[&str] = &[
     "LimitRange",
     "MutatingAdmissionPolicy",
     "MutatingAdmissionPolicyBinding",
     "MutatingWebhookConfiguration",
 ];
-/// The other kinds that admission reads when it judges an object.
+/// The other kinds that admission reads when it checks an object.
 const READ_BY_ADMISSION: &[&str] = &[
     "APIService",
     "IngressClass",
@@ -33,7 +33,7 @@ const READ_BY_ADMISSION: &[&str] = &[
     "ValidatingWebhookConfiguration",
 ];
 
-/// The changes of one pass over a manifest. After a dry run, those that it would have made.
+/// The changes made by one pass over a manifest, or those that a dry run would have made.
 #[derive(Default)]
 pub(super) struct Changes {
     /// The number of changed objects.
@@ -42,12 +42,12 @@ pub(super) struct Changes {
     new_namespaces: BTreeSet<String>,
     /// The groups and kinds of the changed CRDs.
     definitions: BTreeSet<(String, String)>,
-    /// The node ports and addresses that Services give up.
+    /// The node ports and addresses that Services release.
     released: BTreeSet<String>,
 }
 
 impl Changes {
-    /// The kinds that these items may change, before any of them is sent.
+    /// Returns the changes that these items could make at most, before any of them is sent.
     pub(super) fn at_most(items: &[Item<'_>]) -> Self {
         Self {
             kinds: items.iter().map(|item| item.entry.kind.clone()).collect(),
@@ -55,13 +55,14 @@ impl Changes {
         }
     }
 
-    /// Notes an item after its request.
+    /// Records an item after its request.
     pub(super) fn note(&mut self, item: &Item<'_>) {
         if item.is_changed() {
             self.count += 1;
             self.kinds.insert(item.entry.kind.clone());
         }
-        // A refused namespace or CRD counts too, so that its objects do not repeat the one mistake.
+        // A rejected namespace or CRD counts too, so that its objects do not all report the same
+        // mistake.
         if item.applied.outcome != ApplyOutcome::Unchanged {
             self.definitions.extend(item.entry.defines.clone());
             if item.entry.is_namespace() && item.applied.outcome != ApplyOutcome::Configured {
@@ -70,7 +71,7 @@ impl Changes {
         }
     }
 
-    /// Notes the two states of an applied object.
+    /// Records what an update changed.
     pub(super) fn note_update(&mut self, entry: &Entry, before: &Value, after: &Value) {
         if is_service(entry) {
             self.released
@@ -82,8 +83,8 @@ impl Changes {
         self.new_namespaces.contains(name)
     }
 
-    /// Whether a dry run could not judge an item, because the manifest changes what the refusing
-    /// step has read.
+    /// Returns whether a dry run's rejection of an item is inconclusive, because the manifest
+    /// changes something that the rejecting stage read.
     pub(super) fn excuse(&self, item: &Item<'_>) -> bool {
         let entry = item.entry;
         let changes_crd = self
@@ -105,11 +106,11 @@ impl Changes {
         }
     }
 
-    /// Whether an item's refusal keeps the whole manifest from being written, because no other
-    /// object can cure it.
+    /// Returns whether an item's rejection blocks the whole manifest, because no other object can
+    /// resolve it.
     ///
-    /// A webhook may read any object, and any workload may be the operator that installs a kind. So
-    /// their refusals never do.
+    /// A webhook may read any object, and any workload may be the operator that installs a kind.
+    /// Admission errors and unserved kinds therefore never block the manifest.
     pub(super) fn are_held_back_by(&self, item: &Item<'_>) -> bool {
         let is_incurable = match item.obstacle {
             None | Some(Obstacle::Admission | Obstacle::Unserved | Obstacle::State) => false,
@@ -129,7 +130,7 @@ fn is_service(entry: &Entry) -> bool {
     entry.version.group.is_empty() && entry.kind == "Service"
 }
 
-/// The node ports and the address that a Service holds or asks for.
+/// Returns the node ports and the cluster IP that a Service holds or requests.
 fn allocations(service: &Value) -> BTreeSet<String> {
     let spec = Service(service).spec();
     let ports = spec

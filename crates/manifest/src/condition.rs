@@ -13,7 +13,7 @@ use coracle_store::View;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-/// The types of conditions that Kubernetes defines, by kind.
+/// The condition types that Kubernetes defines, by kind.
 const TYPES: [(&str, &str); 15] = [
     ("APIService", "Available"),
     ("CertificateSigningRequest", "Approved Denied Failed"),
@@ -57,9 +57,10 @@ const WORKLOADS: [&str; 5] = [
     "ReplicationController",
 ];
 
-/// What `Cluster::wait_for` waits for.
+/// A condition for `Cluster::wait_for`.
 ///
-/// A text converts into a condition. It is the name of a variant, or else [`Self::Status`].
+/// Strings convert into conditions. The name of a variant selects that variant, and anything else
+/// becomes [`Self::Status`].
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
@@ -85,36 +86,36 @@ const WORKLOADS: [&str; 5] = [
 pub enum Condition {
     /// The object exists.
     Exists,
-    /// The object does its work. A workload is [rolled out](Self::RolledOut), a Service has a ready
-    /// endpoint, and a claim is bound. A definition is established, a namespace is active, and an
-    /// APIService is available. A pod, a node or a custom object has the condition `Ready`.
+    /// The object is ready for use. A workload is [rolled out](Self::RolledOut), a Service has a
+    /// ready endpoint, a claim is bound, a CRD is established, a namespace is active, or an
+    /// APIService is available. A pod, node or custom object has the `Ready` condition.
     Ready,
     /// All pods of a Deployment, StatefulSet, DaemonSet, ReplicaSet or ReplicationController are up
     /// to date and available.
     RolledOut,
-    /// A Job has completed, or a pod has succeeded. A custom object has the condition `Complete`.
+    /// A Job has completed, a pod has succeeded, or a custom object has the `Complete` condition.
     Complete,
-    /// The object is gone, or another one has taken its name.
+    /// The object has been deleted, or replaced by another with the same name.
     Deleted,
-    /// A condition of the status (`Available`, `Progressing=False`), or a field of it
-    /// (`phase=Running`, `readyReplicas=3`). The status must be about the object's current
+    /// The status has a condition (`Available`, `Progressing=False`) or a field value
+    /// (`phase=Running`, `readyReplicas=3`). The status must reflect the object's current
     /// generation.
     Status(String),
-    /// A test of the object's JSON. An error ends the wait. [`Self::when`] makes one.
+    /// A predicate on the object's JSON, created by [`Self::when`]. An error from it ends the wait.
     When(Arc<Test>),
 }
 
 type Test = dyn Fn(&Value) -> Result<bool, serde_json::Error> + Send + Sync;
 
-/// How far an object is from a condition.
+/// Where an object stands with respect to a condition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Progress {
     Met,
     Pending,
-    /// The object does not meet it and nothing is wrong: it stays as it is until someone acts. Only
-    /// an apply that waits tells this case apart.
+    /// The condition is not met, but nothing is wrong: the object stays as it is until someone
+    /// acts. Only a waiting apply distinguishes this case.
     AtRest(&'static str),
-    /// The object will never meet it, for this reason.
+    /// The object will never meet the condition, for this reason.
     Failed(String),
 }
 
@@ -125,16 +126,16 @@ impl From<bool> for Progress {
 }
 
 impl Condition {
-    /// The object exists and passes a test. `K` is its type, such as `Pod` of `k8s-openapi`, or
-    /// `serde_json::Value`.
+    /// Creates a condition that is met when the object exists and passes `test`. `K` is the
+    /// object's type, such as `Pod` from `k8s-openapi`, or `serde_json::Value`.
     pub fn when<K: DeserializeOwned>(test: impl Fn(&K) -> bool + Send + Sync + 'static) -> Self {
         Self::When(Arc::new(move |object| {
             K::deserialize(object).map(|object| test(&object))
         }))
     }
 
-    /// Refuses a condition that no object of this resource can meet. `object` may show conditions
-    /// that Kubernetes does not define.
+    /// Rejects a condition that no object of this resource can meet. Conditions already present on
+    /// `object` are accepted even if Kubernetes does not define them.
     #[doc(hidden)]
     pub fn check(
         &self,
@@ -168,7 +169,7 @@ impl Condition {
         }
     }
 
-    /// The progress of an object that exists.
+    /// Evaluates the condition for an existing object.
     #[doc(hidden)]
     pub fn progress(&self, view: &View, key: &ObjectKey, object: &Value) -> Progress {
         let kind = builtin_kind(&key.resource);
@@ -181,7 +182,7 @@ impl Condition {
             }
             Self::Complete => completion(&kind, object),
             Self::Status(wanted) => {
-                // A built-in kind omits a count of zero.
+                // Built-in kinds omit counts of zero, so a missing field satisfies `=0`.
                 let is_zero = |field| {
                     !kind.is_empty()
                         && object["status"].is_object()
@@ -247,8 +248,8 @@ impl fmt::Debug for Condition {
     }
 }
 
-/// The progress of an object after an apply that waits. A kind without readiness has nothing to
-/// wait for.
+/// Returns an object's progress for a waiting apply. A kind without a notion of readiness is ready
+/// immediately.
 pub fn of_applied(resource: &GroupResource, object: &Value) -> Progress {
     let kind = builtin_kind(resource);
     let progress = match &*kind {
@@ -264,12 +265,12 @@ pub fn of_applied(resource: &GroupResource, object: &Value) -> Progress {
     }
 }
 
-/// How far a Job or a pod had come when it was deleted.
+/// Returns the progress that a Job or pod had made when it was deleted.
 pub(crate) fn of_deleted(resource: &GroupResource, object: &Value) -> Progress {
     completion(&builtin_kind(resource), object)
 }
 
-/// Why an object's own `spec` keeps it from making progress.
+/// Returns the reason why an object's own `spec` keeps it from making progress.
 fn rest(kind: &str, object: &Value) -> Option<&'static str> {
     match kind {
         "Job" if Job(object).spec().suspend() == Some(true) => Some("the Job is suspended"),
@@ -284,7 +285,7 @@ fn rest(kind: &str, object: &Value) -> Option<&'static str> {
     }
 }
 
-/// A sentence about an object that `why` does not explain.
+/// Describes the state of an object that `why` cannot explain.
 pub(crate) fn describe(object: Option<&Value>) -> String {
     let Some(object) = object else {
         return "The object does not exist.".into();
@@ -292,6 +293,8 @@ pub(crate) fn describe(object: Option<&Value>) -> String {
     let conditions = items(&object["status"], "conditions");
     let is_deleted = !object["metadata"]["deletionTimestamp"].is_null();
     let finalizers = json::strings(&object["metadata"], "finalizers");
+    // A false condition explains why an object is not ready, and a true one why a deletion is
+    // stuck.
     match conditions
         .iter()
         .find(|one| (one["status"] == "True") == is_deleted)
@@ -312,14 +315,15 @@ pub(crate) fn describe(object: Option<&Value>) -> String {
     }
 }
 
-/// Empty for a custom resource, whose kind may have the name of a built-in one.
+/// Returns the kind of a built-in resource. It is empty for a custom resource, whose kind may have
+/// the same name as a built-in one.
 fn builtin_kind(resource: &GroupResource) -> std::borrow::Cow<'static, str> {
     coracle_api::resources::kind_of(resource)
         .map(|gvk| gvk.kind)
         .unwrap_or_default()
 }
 
-/// `None` for a kind without readiness of its own.
+/// Returns an object's readiness, or `None` if its kind has no such notion.
 fn readiness(kind: &str, object: &Value) -> Option<Progress> {
     let wanted = match kind {
         "Pod" => return Some(end_of_pod(object).unwrap_or_else(|| has(object, "Ready").into())),
@@ -351,7 +355,8 @@ fn completion(kind: &str, object: &Value) -> Progress {
     }
 }
 
-/// The failure for a pod that has ended. A StatefulSet replaces its pod under the same name.
+/// Returns a failure if the pod has terminated for good. A StatefulSet's pod has not, because it is
+/// replaced under the same name.
 fn end_of_pod(pod: &Value) -> Option<Progress> {
     let phase = text(&pod["status"], "phase");
     let returns = items(&pod["metadata"], "ownerReferences")
@@ -371,6 +376,7 @@ fn has_endpoint(view: &View, key: &ObjectKey, service: &Value) -> bool {
             .get(SERVICE_NAME_LABEL)
             .is_some_and(|name| **name == *key.name)
     });
+    // In an EndpointSlice, a missing `ready` condition means ready.
     service["spec"]["type"] == "ExternalName"
         || own.any(|slice| {
             items(&slice.value(None), "endpoints")
@@ -386,8 +392,8 @@ fn is_current(object: &Value) -> bool {
         .is_none_or(|observed| observed >= generation)
 }
 
-/// Whether an object has a condition (`Available`, `Available=False`) or a status field of a value
-/// (`phase=Running`).
+/// Returns whether an object has a condition (`Available`, `Available=False`) or a status field
+/// with a given value (`phase=Running`).
 fn has(object: &Value, condition: &str) -> bool {
     let (name, wanted) = condition.split_once('=').unwrap_or((condition, "True"));
     let status = &object["status"];
@@ -411,13 +417,13 @@ fn has(object: &Value, condition: &str) -> bool {
 /// A field of a kind's status.
 struct Field {
     name: String,
-    /// Whether its values are not texts, so that a wanted one must be JSON.
+    /// Whether the field is not a string, so that the wanted value must be valid JSON.
     is_json: bool,
-    /// All its values; empty if it may have any.
+    /// The allowed values. Empty if any value is allowed.
     values: Vec<String>,
 }
 
-/// The fields of a kind's status; `None` if it may have any.
+/// Returns the fields of a kind's status, or `None` if it can have arbitrary fields.
 fn status_fields(registry: &Registry, resource: &Resource) -> Option<Vec<Field>> {
     let Some(definition) = registry.definition(&resource.group_resource) else {
         let schema = registry.schema();
@@ -494,8 +500,8 @@ fn check_status(
     let mut shown = items(&object["status"], "conditions")
         .iter()
         .chain(items(&object["spec"], "readinessGates"));
-    // Other programs add conditions to built-in kinds under a domain, and a definition does not
-    // list its own.
+    // Other controllers add domain-prefixed conditions to built-in kinds, and a CRD does not list
+    // its conditions.
     let may_have = name.contains('/')
         || is_custom && name.starts_with(char::is_uppercase)
         || types

@@ -1,4 +1,4 @@
-//! One object of a call, from the check to the end of the wait.
+//! The state of one object during a call, from the dry run to the end of the wait.
 
 use coracle_api::{ObjectKey, Revision};
 use serde_json::Value;
@@ -19,7 +19,7 @@ pub(super) enum Action<'a> {
     },
 }
 
-/// An object on its way.
+/// An object that is being applied or deleted.
 pub(super) struct Item<'a> {
     pub(super) entry: &'a Entry,
     pub(super) action: Action<'a>,
@@ -40,7 +40,7 @@ pub(super) struct Written {
     pub(super) uid: String,
 }
 
-/// What tells the objects of a manifest apart, in any version.
+/// Identifies an object in a manifest, regardless of its API version.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Identity<'a> {
     pub(super) group: &'a str,
@@ -61,7 +61,7 @@ impl<'a> Identity<'a> {
 }
 
 impl<'a> Item<'a> {
-    /// An item that counts as skipped until it is sent.
+    /// Creates an item, which counts as skipped until it is sent.
     pub(super) fn new(
         index: usize,
         entry: &'a Entry,
@@ -104,7 +104,8 @@ impl<'a> Item<'a> {
         self.obstacle = Some(refusal.obstacle);
     }
 
-    /// Turns the refusal of a dry run into a warning, and the outcome into the likely one.
+    /// Turns a dry run's rejection into a warning, and sets the outcome that the real write will
+    /// likely have.
     pub(super) fn excuse(&mut self) {
         let Some(status) = self.applied.status.take() else {
             return;
@@ -135,7 +136,7 @@ impl<'a> Item<'a> {
         self.obstacle.is_some()
     }
 
-    /// Whether the request has changed the object, or would have without a dry run.
+    /// Returns whether the request changed the object, or would have if it were not a dry run.
     pub(super) fn is_changed(&self) -> bool {
         use ApplyOutcome::{Configured, Created, Deleted, Pruned};
         matches!(

@@ -1,4 +1,4 @@
-//! Manifests: the objects of texts, files and typed values, each with its place in its text.
+//! Manifests: objects read from strings, files and typed values, each with its source location.
 //!
 //! The library and the server's routes apply and delete manifests with the same code. Start with
 //! [`Manifest`], then read the modules in this order:
@@ -7,9 +7,9 @@
 //! | --- | --- |
 //! | `options`, `report` | the input and the result of a run |
 //! | `run`, `pass`, `item`, `caller` | one apply or delete, and its requests to the API server |
-//! | `apply_set`, `prune` | the removal of objects that a manifest no longer has |
-//! | `wait`, `condition` | the wait for readiness and for other conditions |
-//! | `route` | a run as an HTTP request |
+//! | `apply_set`, `prune` | deleting objects that are no longer in a manifest |
+//! | `wait`, `condition` | waiting for readiness and other conditions |
+//! | `route` | serving a run over HTTP |
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -39,17 +39,17 @@ pub mod run;
 mod served;
 mod wait;
 
-/// The objects of one manifest.
+/// The maximum number of objects in a manifest.
 const OBJECTS_MAX: usize = 10_000;
-/// The bytes of an object's name, namespace, kind or `apiVersion`. Each line of an answer repeats
-/// them.
+/// The maximum length of an object's name, namespace, kind or `apiVersion`, in bytes. Each line of
+/// a response repeats them.
 const NAME_BYTES_MAX: usize = 512;
 
 /// Objects to apply or delete together.
 ///
-/// `Cluster::apply` takes texts, paths and typed objects directly. Build a
-/// manifest to combine them, or to find mistakes before a cluster starts. A `List` counts as its
-/// items. `metadata.managedFields` is dropped, so that an exported object can go back.
+/// `Cluster::apply` accepts strings, paths and typed objects directly. Build a manifest to combine
+/// them, or to find mistakes before a cluster starts. A `List` is expanded into its items.
+/// `metadata.managedFields` is dropped, so that an exported object can be applied again.
 ///
 /// ```
 /// use coracle::Manifest;
@@ -72,10 +72,10 @@ pub struct Manifest {
 pub struct Entry {
     pub version: GroupVersion,
     pub kind: String,
-    /// Empty where the object states none.
+    /// Empty if the object does not specify one.
     pub(crate) namespace: String,
     pub name: String,
-    /// A value takes many times the memory of its text.
+    /// The serialized object. A parsed value would take many times as much memory.
     pub json: Bytes,
     /// For a CustomResourceDefinition, the group and the kind that it defines.
     pub(crate) defines: Option<(String, String)>,
@@ -83,7 +83,7 @@ pub struct Entry {
     origin: Option<Origin>,
 }
 
-/// The place of an object in a text.
+/// The location of an object in its source text.
 #[derive(Clone)]
 struct Origin {
     start: Location,
@@ -110,20 +110,21 @@ impl Manifest {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Invalid`] with an [`Error::location`]. The text is no YAML, exceeds a bound, or
-    /// has an object without `apiVersion`, `kind` or a name.
+    /// Returns [`ErrorKind::Invalid`] with an [`Error::location`] if the text is not YAML, exceeds
+    /// a limit, or contains an object without `apiVersion`, `kind` or a name.
     pub fn parse(text: impl AsRef<[u8]>) -> Result<Self, Error> {
         let mut manifest = Self::default();
         manifest.add_text(text.as_ref(), None)?;
         Ok(manifest)
     }
 
-    /// Reads a file, or the files `*.yaml`, `*.yml` and `*.json` of a folder in the order of their
-    /// names. It does not enter subfolders.
+    /// Reads a file, or a directory's `*.yaml`, `*.yml` and `*.json` files in name order.
+    /// Subdirectories are not searched.
     ///
     /// # Errors
     ///
-    /// As [`Self::parse`], and when a file is unreadable or a folder has no object.
+    /// Fails in the same cases as [`Self::parse`], and if a file is unreadable or a directory
+    /// contains no objects.
     pub fn read(path: impl AsRef<Path>) -> Result<Self, Error> {
         let path = path.as_ref();
         let mut manifest = Self::default();
@@ -153,11 +154,12 @@ impl Manifest {
         Ok(manifest)
     }
 
-    /// Takes values that serialize as objects, such as those of `k8s-openapi`.
+    /// Creates a manifest from values that serialize as objects, such as the types of
+    /// `k8s-openapi`.
     ///
     /// # Errors
     ///
-    /// When a value is no object with `apiVersion`, `kind` and a name.
+    /// Fails if a value is not an object with `apiVersion`, `kind` and a name.
     pub fn from_objects(objects: impl IntoIterator<Item = impl Serialize>) -> Result<Self, Error> {
         let mut manifest = Self::default();
         for object in objects {
@@ -169,11 +171,11 @@ impl Manifest {
         Ok(manifest)
     }
 
-    /// Appends the objects of a text, a path, a typed object or another manifest.
+    /// Appends the objects from a string, a path, a typed object or another manifest.
     ///
     /// # Errors
     ///
-    /// As [`Self::read`] and [`Self::from_objects`].
+    /// Fails in the same cases as [`Self::read`] and [`Self::from_objects`].
     pub fn and<M>(mut self, more: impl IntoManifest<M>) -> Result<Self, Error> {
         more.into_manifest()?
             .entries
@@ -182,12 +184,12 @@ impl Manifest {
         Ok(self)
     }
 
-    /// The number of objects.
+    /// Returns the number of objects.
     pub fn len(&self) -> usize {
         self.entries.len()
     }
 
-    /// Whether the manifest has no object.
+    /// Returns whether the manifest contains no objects.
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
@@ -213,6 +215,8 @@ impl Manifest {
                 path: String::new(),
             };
             self.add(document.value, Some(origin), outline.as_ref())?;
+            // A document may be a list, so attach each warning to the last object that starts at or
+            // above the duplicate key.
             for (key, position) in document.duplicates {
                 let is_above = |entry: &&mut Entry| {
                     entry
@@ -231,7 +235,7 @@ impl Manifest {
         Ok(())
     }
 
-    /// Adds an object, or the items of a list. `outline` is the value's own.
+    /// Adds an object, or the items of a list. `outline` holds the source positions within `value`.
     fn add(
         &mut self,
         mut value: Value,
@@ -249,7 +253,7 @@ impl Manifest {
         };
         let outline = outline.map(|outline| outline.find("items"));
         for (index, mut item) in items.into_iter().enumerate() {
-            // The items of a `PodList` state no kind.
+            // The items of a typed list such as `PodList` omit their kind.
             if item.is_object() && item["kind"].is_null() && item["apiVersion"].is_null() {
                 item["kind"] = text(&value, "kind").strip_suffix("List").into();
                 item["apiVersion"] = value["apiVersion"].clone();
@@ -281,7 +285,8 @@ fn invalid(message: impl Into<String>) -> Error {
     Error::new(ErrorKind::Invalid, message)
 }
 
-/// A custom kind may end in `List`, too. Its objects have names.
+/// Returns whether a value is a list. A custom kind may also end in `List`, but its objects have
+/// names.
 fn is_list(value: &Value) -> bool {
     text(value, "kind").ends_with("List")
         && value
@@ -323,7 +328,7 @@ impl Entry {
                 format!("{field} must be a text; put it in quotes"),
             )),
         };
-        // These become parts of a path, and must not lead to another resource.
+        // These become path segments, and must not be able to address another resource.
         let segment = |field: &str, text: &str| match path_segment_name(text).first() {
             Some(why) => Err(refuse(field, format!("{field} {text:?} {why}"))),
             None => Ok(()),
@@ -363,8 +368,8 @@ impl Entry {
         })
     }
 
-    /// The object, whose `metadata` is a map. A typed object may nest deeper than JSON can be read
-    /// back.
+    /// Parses the object, whose `metadata` is always a map. This can fail, because a typed object
+    /// may nest deeper than the JSON parser allows.
     fn value(&self) -> Result<Value, Status> {
         serde_json::from_slice(&self.json)
             .map_err(|error| Status::bad_request(format!("cannot read the object: {error}")))
@@ -374,13 +379,13 @@ impl Entry {
         self.version.group.is_empty() && self.kind == "Namespace"
     }
 
-    /// Where the object begins; `None` if it came from no text.
+    /// Returns where the object starts, or `None` if it did not come from text.
     pub fn start(&self) -> Option<Location> {
         self.origin.as_ref().map(|origin| origin.start.clone())
     }
 
-    /// Where the field is that a refusal names, or else the object. The call reads the document
-    /// again.
+    /// Returns the location of the field that a rejection names, or else of the object. This parses
+    /// the document again.
     pub fn locate(&self, status: &Status) -> Option<Location> {
         let causes = status.details.iter().flat_map(|details| &details.causes);
         match causes
@@ -392,7 +397,7 @@ impl Entry {
         }
     }
 
-    /// The refusal of an object whose kind the cluster does not serve.
+    /// Returns the error for an object whose kind the cluster does not serve.
     pub fn unserved(&self, registry: &Registry) -> Status {
         let Self { version, kind, .. } = self;
         let advice = if registry.may_define(&version.group) {
@@ -409,17 +414,17 @@ impl Entry {
     }
 }
 
-/// What `Cluster::apply` takes.
+/// A value that `Cluster::apply` accepts as a manifest.
 ///
-/// | argument | is |
+/// | argument | meaning |
 /// | --- | --- |
-/// | `&str`, `String` | a text of YAML or JSON, never a file's name |
-/// | `&Path`, `PathBuf` | a file or a folder |
+/// | `&str`, `String` | YAML or JSON text, never a file name |
+/// | `&Path`, `PathBuf` | a file or a directory |
 /// | `&serde_json::Value` | an object or a `List` |
-/// | `&Pod`, or any other `kube::Resource` | a typed object; needs the feature `client` |
+/// | `&Pod`, or any other `kube::Resource` | a typed object; requires the `client` feature |
 /// | [`Manifest`] | any number of these |
 ///
-/// The compiler infers `Marker`, which only keeps the implementations apart.
+/// `Marker` only keeps the implementations from overlapping, and the compiler infers it.
 ///
 /// ```
 /// use coracle::IntoManifest as _;
@@ -429,11 +434,11 @@ impl Entry {
 /// # Ok::<(), coracle::Error>(())
 /// ```
 pub trait IntoManifest<Marker> {
-    /// Reads the objects.
+    /// Converts the value into a manifest.
     ///
     /// # Errors
     ///
-    /// As [`Manifest::read`] and [`Manifest::from_objects`].
+    /// Fails in the same cases as [`Manifest::read`] and [`Manifest::from_objects`].
     fn into_manifest(self) -> Result<Manifest, Error>;
 }
 

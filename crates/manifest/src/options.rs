@@ -1,4 +1,4 @@
-//! The options of applying and deleting a manifest, and their form in a query.
+//! The options for applying and deleting a manifest, and their query string form.
 
 use std::time::Duration;
 
@@ -7,16 +7,15 @@ use coracle_routes::types::ApplyParameters;
 
 use super::Entry;
 
-/// The field manager that takes kubectl's place.
+/// The default field manager, which takes over fields from kubectl.
 pub(super) const DEFAULT_MANAGER: &str = "coracle";
 /// The longest wait that a request may ask for.
 const WAIT_MAX: Duration = Duration::from_hours(1);
 
-/// Options of `Cluster::apply_with` and
-/// `Cluster::delete_with`.
+/// Options for `Cluster::apply_with` and `Cluster::delete_with`.
 ///
-/// The default writes as the field manager `coracle`, does not force conflicts, does not prune and
-/// does not wait.
+/// By default, a call writes as the field manager `coracle`, and does not force conflicts, prune or
+/// wait.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
@@ -38,51 +37,51 @@ pub struct ApplyOptions {
 }
 
 impl ApplyOptions {
-    /// The default options.
+    /// Returns the default options.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// The namespace of objects that state none, instead of `default`. As in kubectl, an object
-    /// that states another one is refused.
+    /// Sets the namespace for objects that do not specify one, instead of `default`. As in kubectl,
+    /// an object that specifies a different namespace is rejected.
     #[must_use]
     pub fn namespace(mut self, namespace: impl Into<String>) -> Self {
         self.namespace = Some(namespace.into());
         self
     }
 
-    /// The owner of the applied fields, instead of `coracle`. An apply removes the fields that its
-    /// manager applied before and now omits.
+    /// Sets the manager that owns the applied fields, instead of `coracle`. An apply removes the
+    /// fields that its manager applied earlier and now omits.
     ///
-    /// Only `coracle` takes over from kubectl. For any other manager, the fields that kubectl has
-    /// set are another manager's.
+    /// Only `coracle` takes over fields from kubectl. Any other manager treats kubectl as a
+    /// separate owner.
     #[must_use]
     pub fn field_manager(mut self, manager: impl Into<String>) -> Self {
         self.field_manager = Some(manager.into());
         self
     }
 
-    /// Whether to take over fields that another manager has set to other values. Otherwise such an
-    /// object is refused with 409.
+    /// Sets whether to take over fields that another manager has set to different values.
+    /// Otherwise, such an object is rejected with a 409.
     #[must_use]
     pub fn force(mut self, force: bool) -> Self {
         self.force = force;
         self
     }
 
-    /// Whether to check the objects only. A dry run writes nothing.
+    /// Sets whether to only validate the objects. A dry run writes nothing.
     #[must_use]
     pub fn dry_run(mut self, dry_run: bool) -> Self {
         self.dry_run = dry_run;
         self
     }
 
-    /// Makes the objects the members of an ApplySet, and deletes its earlier members that the
-    /// manifest no longer has.
+    /// Makes the objects members of an ApplySet, and deletes earlier members that are no longer in
+    /// the manifest.
     ///
-    /// `parent` names the object that records the set, as kubectl's `--applyset` does: `NAME` for a
-    /// Secret, or `RESOURCE[.GROUP]/NAME`. A namespaced parent needs [`Self::namespace`]. The call
-    /// creates a missing Secret or ConfigMap, and prunes nothing after a refusal.
+    /// `parent` names the object that records the set, like kubectl's `--applyset`: `NAME` for a
+    /// Secret, or `RESOURCE[.GROUP]/NAME`. A namespaced parent requires [`Self::namespace`]. A
+    /// missing Secret or ConfigMap is created. Nothing is pruned if any object is rejected.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
@@ -100,17 +99,17 @@ impl ApplyOptions {
         self
     }
 
-    /// Waits this long after the last write, until the objects are ready or gone. A Job must
-    /// complete, and a pod may.
+    /// Waits up to `timeout` after the last write for the objects to be ready or deleted. A Job
+    /// must complete. A pod may either become ready or succeed.
     ///
-    /// An object at rest, such as a suspended Job, gets a warning instead.
+    /// An object that is deliberately inactive, such as a suspended Job, gets a warning instead.
     #[must_use]
     pub fn wait(mut self, timeout: Duration) -> Self {
         self.wait = Some(timeout);
         self
     }
 
-    /// The namespace of an object, if its kind has namespaces.
+    /// Returns the namespace that an object goes into, assuming that its kind is namespaced.
     pub(super) fn namespace_of<'a>(&'a self, entry: &'a Entry) -> &'a str {
         if entry.namespace.is_empty() {
             self.namespace.as_deref().unwrap_or("default")
@@ -119,7 +118,7 @@ impl ApplyOptions {
         }
     }
 
-    /// Refuses options that would do nothing, or that no object could follow.
+    /// Rejects options that would have no effect or that no object could satisfy.
     pub(crate) fn check(&self, is_delete: bool) -> Result<(), String> {
         if let Some(namespace) = self
             .namespace
@@ -140,9 +139,10 @@ impl ApplyOptions {
         Ok(())
     }
 
-    /// Reads the pairs of a query. A misspelt `dryRun` would write, so an unknown name is an error.
+    /// Parses query parameters. An unknown name is an error, because ignoring a misspelled `dryRun`
+    /// would cause a real write.
     pub(crate) fn from_query(pairs: Vec<(String, String)>) -> Result<Self, String> {
-        // As in kubectl, a client has to ask for the deletions and name the set.
+        // As in kubectl, a client must both ask for pruning and name the set.
         let prunes = pairs
             .iter()
             .rfind(|(name, _)| name == "prune")

@@ -1,4 +1,4 @@
-//! One pass over the objects of a call: the dry run of all, or the writes.
+//! One pass over the objects of a call, either as a dry run or as real writes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -22,15 +22,15 @@ use super::refusal::{Obstacle, Refusal, mistake};
 use super::report::{ApplyOutcome, FAILURES_MAX};
 use super::served::{Discovery, Served};
 
-/// How often the writes try one object. Each round lets an object stand above one more level of the
-/// objects that it needs.
+/// The maximum number of write attempts per object. Each round resolves one more level of objects
+/// that are listed before their dependencies.
 const ROUNDS_MAX: usize = 5;
-/// The API server's warnings for all objects of a pass.
+/// The maximum number of API server warnings kept per pass.
 const WARNINGS_MAX: usize = 200;
-/// How long the controller may take to accept or refuse the names of a CustomResourceDefinition.
+/// How long the controller may take to accept or reject the names of a CRD.
 const NAMES_WAIT: Duration = Duration::from_secs(30);
 
-/// What the objects of one pass share.
+/// The state shared by the objects of one pass.
 pub(super) struct Pass<'a> {
     caller: &'a Caller,
     options: &'a ApplyOptions,
@@ -86,7 +86,8 @@ impl<'a> Pass<'a> {
                 break;
             }
         }
-        // Only now, because the cure may stand below the refused object.
+        // Excuse rejections only now, because the object that resolves one may come later in the
+        // manifest.
         for item in items {
             if self.changes.excuse(item) {
                 item.excuse();
@@ -95,8 +96,8 @@ impl<'a> Pass<'a> {
         self.changes
     }
 
-    /// Writes every item. As kubectl does, it goes on after a refusal. Then it retries the refused
-    /// ones while others change.
+    /// Writes every item. Like kubectl, it continues after a rejection. It then retries rejected
+    /// items for as long as other items keep changing.
     pub(super) async fn write(mut self, items: &mut [Item<'_>]) {
         let superseded = superseded(items, self.options);
         // For each item, the number of changes before its last attempt.
@@ -105,6 +106,7 @@ impl<'a> Pass<'a> {
             for (index, item) in items.iter_mut().enumerate() {
                 let may_pass =
                     item.obstacle.is_some_and(Obstacle::is_worth_a_retry) && !superseded[index];
+                // A retry can only succeed if something has changed since the last attempt.
                 if attempted[index]
                     .is_some_and(|changes| !may_pass || changes == self.changes.count)
                 {
@@ -116,13 +118,15 @@ impl<'a> Pass<'a> {
                     return;
                 }
             }
+            // This round may have added kinds, so forget what discovery found.
             self.discovery = Discovery::default();
             self.refusals = 0;
         }
     }
 
     async fn attempt(&mut self, item: &mut Item<'_>) {
-        // A request may wait for nothing, and thousands of them must not keep the thread.
+        // A request may complete without ever yielding, and thousands of them must not hog the
+        // thread.
         tokio::task::coop::consume_budget().await;
         item.reset(self.options);
         if let Err(mut refusal) = self.send(item).await {
@@ -157,7 +161,7 @@ impl<'a> Pass<'a> {
         };
         let answer = match answer {
             Ok(answer) => answer,
-            // A webhook may refuse with 404, too.
+            // A webhook can also reject with a 404, which does not mean that the object is absent.
             Err(status)
                 if status.code == 404
                     && item.action != Action::Apply
@@ -178,7 +182,7 @@ impl<'a> Pass<'a> {
         // An unchanged object keeps its old revision.
         let revision = Revision::parse(text(metadata, "resourceVersion"))
             .map_or(earlier, |own| own.max(earlier));
-        // A deletion may answer with a Status.
+        // A deletion may return a Status instead of the object.
         let uid = metadata["uid"]
             .as_str()
             .unwrap_or_else(|| text(&answer.value["details"], "uid"))
@@ -199,7 +203,7 @@ impl<'a> Pass<'a> {
         Ok(())
     }
 
-    /// Decides about an object whose kind the cluster does not serve in its version.
+    /// Handles an object whose kind the cluster does not serve in the given version.
     fn without_resource(&self, item: &mut Item<'_>) -> Result<(), Refusal> {
         let entry = item.entry;
         let registry = self.caller.view().registry();
@@ -207,12 +211,12 @@ impl<'a> Pass<'a> {
         let has_other_version = registry
             .resources_of(&entry.version.group)
             .any(|other| *other.gvk.kind == *entry.kind);
-        // A second deletion finds the CRD gone.
+        // When a manifest is deleted a second time, its CRD is already gone.
         if item.action != Action::Apply && may_be_added && !has_other_version {
             item.applied.outcome = ApplyOutcome::Absent;
             return Ok(());
         }
-        // No deletion adds a version.
+        // Only an apply can add the missing version.
         let is_curable = may_be_added && item.action == Action::Apply;
         let obstacle = if is_curable {
             Obstacle::Unserved
@@ -240,7 +244,7 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// The parameters of every write of this pass.
+    /// Returns the query parameters common to all writes of this pass.
     fn query(&self) -> String {
         let dry_run = if self.is_check { "&dryRun=All" } else { "" };
         format!("{REPORT_STAGE}=true{dry_run}")
@@ -248,7 +252,8 @@ impl<'a> Pass<'a> {
 
     async fn delete(&self, item: &mut Item<'_>, served: &Served) -> Result<Answer, Status> {
         let mut options = json!({"propagationPolicy": "Background"});
-        // An aggregated server ignores the options in the query of a request with a body.
+        // Put `dryRun` in the body too, because an aggregated server ignores query options when
+        // there is a body.
         if self.is_check {
             options["dryRun"] = json!(["All"]);
         }
@@ -274,7 +279,7 @@ impl<'a> Pass<'a> {
         let path = served.path(namespace.as_deref(), &entry.name);
         let found = self.caller.find(&path).await;
         let body = self.configuration(entry, &found)?;
-        // A caller may have the permission to patch without the one to get.
+        // Ignore a failed GET, because a caller may be allowed to patch but not to get.
         let before = found.ok().flatten();
         item.existed = before.is_some();
         if let Some(set) = self.set.as_deref_mut()
@@ -295,7 +300,7 @@ impl<'a> Pass<'a> {
             "fieldValidation=Strict".to_owned(),
             self.query(),
         ];
-        // A manager with a name of its own is one owner among several, and kubectl may be another.
+        // A custom manager is one owner among several, and kubectl may be another.
         if manager == DEFAULT_MANAGER {
             query.push(format!("{REPLACE_KUBECTL}=true"));
         }
@@ -323,7 +328,7 @@ impl<'a> Pass<'a> {
         Ok(answer)
     }
 
-    /// The body of an object's apply. `found` is the answer to a GET of the object.
+    /// Builds the body of an apply request. `found` is the result of a GET of the object.
     fn configuration(
         &self,
         entry: &Entry,
@@ -331,8 +336,8 @@ impl<'a> Pass<'a> {
     ) -> Result<Bytes, Status> {
         let mut object = entry.value()?;
         let metadata = &mut object["metadata"];
-        // In an exported object these guard the original against a lost update. A new object has
-        // nothing to lose.
+        // In an exported object, these fields guard against lost updates. A new object has nothing
+        // to lose, so drop them.
         if matches!(found, Ok(None)) {
             json::set(metadata, "uid", Value::Null);
             json::set(metadata, "resourceVersion", Value::Null);
@@ -370,8 +375,8 @@ impl<'a> Pass<'a> {
     }
 }
 
-/// For each item, whether a later one is the same object. A retry of such an item would undo the
-/// later one.
+/// Returns, for each item, whether a later item is the same object. Retrying such an item would
+/// undo the later one.
 fn superseded(items: &[Item<'_>], options: &ApplyOptions) -> Vec<bool> {
     let identities: Vec<Identity<'_>> = items
         .iter()
@@ -385,7 +390,7 @@ fn superseded(items: &[Item<'_>], options: &ApplyOptions) -> Vec<bool> {
         .collect()
 }
 
-/// An object without the parts that change with no apply.
+/// Strips the parts of an object that can change without an apply.
 fn content(mut object: Value) -> Value {
     if let Some(metadata) = object.get_mut("metadata").and_then(Value::as_object_mut) {
         metadata.retain(|field, _| field != "resourceVersion" && field != "managedFields");

@@ -1,5 +1,5 @@
-//! Finds the members of an ApplySet that have left its manifest. Every list is a request with the
-//! caller's permissions.
+//! Finds the members of an ApplySet that are no longer in its manifest. Every list request runs
+//! with the caller's permissions.
 
 use std::collections::BTreeSet;
 
@@ -18,13 +18,14 @@ use super::options::ApplyOptions;
 use super::served::{Discovery, Served};
 use super::{Entry, OBJECTS_MAX};
 
-/// The members in one answer. The annotations of each may take 256 KiB, and an answer has a limit.
+/// The number of members per page. Each member's annotations may take 256 KiB, and the response
+/// size is limited.
 const PAGE_SIZE: usize = 50;
-/// The lookups and pages of one search. A parent could record thousands of kinds in thousands of
-/// namespaces.
+/// The maximum number of lookups and pages per search. A parent could record thousands of kinds in
+/// thousands of namespaces.
 const LISTS_MAX: usize = 10_000;
 
-/// The members of a set that its manifest no longer has.
+/// The members of a set that are no longer in its manifest.
 #[derive(Default)]
 pub(super) struct Leftovers {
     members: Vec<Leftover>,
@@ -50,7 +51,7 @@ struct Search<'a> {
 #[derive(Default)]
 struct Kept<'a> {
     identities: BTreeSet<Identity<'a>>,
-    /// An Event has two groups, but one uid.
+    /// Objects are also matched by UID, because an Event is served in two API groups.
     uids: BTreeSet<&'a str>,
     namespaces: BTreeSet<&'a str>,
     /// Groups and kinds.
@@ -78,7 +79,7 @@ impl Leftovers {
         for recorded in &set.earlier.kinds {
             let (kind, group) = recorded.split_once('.').unwrap_or((recorded.as_str(), ""));
             search.count_request()?;
-            // The objects of a deleted CRD are gone with it.
+            // If the CRD was deleted, so were its objects.
             let Some(served) = discovery.any_version(caller, group, kind).await? else {
                 continue;
             };
@@ -93,7 +94,7 @@ impl Leftovers {
         Ok(search.found)
     }
 
-    /// The deletions, in their order. Their indexes begin at `first`.
+    /// Returns the items to delete, in order. Their indexes start at `first`.
     pub(super) fn pruned(&self, first: usize, options: &ApplyOptions) -> Vec<Item<'_>> {
         let members = self
             .members
@@ -107,7 +108,7 @@ impl Leftovers {
         items
     }
 
-    /// The members that stay, each with the reason as a warning.
+    /// Returns the members that are not pruned, each with the reason as a warning.
     pub(super) fn spared(&self, first: usize, options: &ApplyOptions) -> Vec<Item<'_>> {
         let mut items = Vec::new();
         for (member, index) in self.members.iter().zip(first..) {
@@ -120,7 +121,7 @@ impl Leftovers {
         items
     }
 
-    /// The failure of a search that stopped at its limit.
+    /// Returns an error if the search stopped at its limit.
     pub(super) fn overflow(&self) -> Option<Status> {
         self.is_full().then(|| {
             too_large(format!(
@@ -171,7 +172,7 @@ impl Search<'_> {
         while !self.found.is_full() {
             self.count_request()?;
             let page = match self.caller.list_metadata(&path, &query).await {
-                // The kind's CRD has just gone.
+                // The kind's CRD has just been deleted.
                 Err(status) if status.code == 404 => break,
                 page => page?,
             };
@@ -209,8 +210,8 @@ impl Search<'_> {
         Ok(())
     }
 
-    /// kubectl would delete these members, and with some of them the objects that it has just
-    /// applied.
+    /// Returns why a member must not be pruned. kubectl would delete these members, in some cases
+    /// along with the objects that it has just applied.
     fn reason_to_spare(&self, entry: &Entry, member: &Value) -> Option<&'static str> {
         let parent = &self.set.parent;
         let metadata = AnyObject(member).metadata();
@@ -228,7 +229,7 @@ impl Search<'_> {
         } else if owners.any(|owner| owner.controller() == Some(true) && owner.uid() != parent.uid)
             || metadata.labels().get(ENDPOINTS_MANAGED_BY_LABEL).is_some()
         {
-            // Controllers copy labels, as from a Service to its EndpointSlices.
+            // Controllers copy labels, for example from a Service to its EndpointSlices.
             Some("a controller owns it")
         } else {
             None
@@ -268,8 +269,8 @@ impl<'a> Kept<'a> {
     }
 }
 
-/// The namespaces in which a set had members. A recorded text that is no namespace's name could
-/// lead to another path.
+/// Returns the namespaces in which a set had members. Invalid names are dropped, because they could
+/// redirect a request to another path.
 fn namespaces(set: &ApplySet) -> BTreeSet<String> {
     let recorded = set.earlier.namespaces.iter().chain([&set.parent.namespace]);
     recorded

@@ -1,31 +1,30 @@
-//! Why the API server refused an object.
+//! Classifies why the API server rejected an object.
 //!
-//! The answer rests on codes, reasons and causes, never on messages.
+//! The classification relies on codes, reasons and causes, never on message text.
 
 use coracle_api::manifest::Stage;
 use coracle_api::{Cause, Status, StatusDetails};
 
 use super::report::one_line;
 
-/// What stands in the way of an object.
+/// The reason why an object was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Obstacle {
-    /// Only the user can cure it: a malformed object, a kind that cannot exist, a field of another
-    /// manager.
+    /// An error that only the user can fix, such as a malformed object, a kind that cannot exist,
+    /// or a field owned by another manager.
     Mistake,
     /// The object does not fit the schema of its kind.
     Schema,
-    /// The object fails validation, after its defaults and mutations.
+    /// The object fails validation after defaulting and mutation.
     Invalid,
     /// The caller lacks a permission.
     Permission,
-    /// A webhook, a policy or one of Kubernetes' plugins refuses the object, or a webhook does not
-    /// answer.
+    /// A webhook, policy or admission plugin rejected the object, or a webhook did not respond.
     Admission,
     /// The cluster does not serve the kind, but a CRD or an APIService could add it.
     Unserved,
-    /// The state of the cluster: a missing namespace, a newer version of the object, a conversion
-    /// webhook or an aggregated server that is down.
+    /// The cluster's current state is in the way, such as a missing namespace, a newer version of
+    /// the object, or a conversion webhook or aggregated server that is down.
     State,
     /// The API server cannot take requests now, and a write may or may not have happened.
     Unavailable,
@@ -50,8 +49,7 @@ impl Obstacle {
         let is_field_conflict = causes.any(|cause| cause.reason == "FieldManagerConflict");
         match status.code {
             404 if details.is_some_and(|details| details.kind == "namespaces") => Self::State,
-            // The other objects that a write can miss are those that admission reads, such as the
-            // role of a binding.
+            // Any other missing object is one that admission reads, such as the role of a binding.
             403 | 404 => Self::Admission,
             409 if !is_field_conflict => Self::State,
             422 => Self::Invalid,
@@ -77,8 +75,8 @@ impl From<Status> for Refusal {
 }
 
 impl Refusal {
-    /// The answer of an aggregated server. If it is down, the cluster still takes the objects that
-    /// would repair it.
+    /// Classifies an error from an aggregated server. If that server is down, the cluster still
+    /// accepts the objects that would repair it.
     pub(super) fn of_aggregated(status: Status) -> Self {
         match Obstacle::of(&status) {
             Obstacle::Unavailable => Self {
@@ -89,7 +87,7 @@ impl Refusal {
         }
     }
 
-    /// Keeps only what the object's line shows.
+    /// Drops everything that the object's report line does not show.
     pub(super) fn shorten(&mut self) {
         self.status.message = one_line(&self.status.message);
         self.status.details = None;

@@ -1,4 +1,4 @@
-//! What became of the objects of a manifest.
+//! The report of what happened to each object of a manifest.
 
 use std::fmt;
 
@@ -7,10 +7,10 @@ use coracle_replica::{Error, ErrorKind, Location};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-/// The characters of a warning or a message in a line.
+/// The maximum length of a warning or message, in characters.
 const LINE_MAX: usize = 2000;
-/// The incurable refusals after which a check stops. Also the refusals of a round, and the failed
-/// waits, that get a full explanation.
+/// The number of unrecoverable rejections after which a dry run stops. It also limits how many
+/// rejections per round, and how many failed waits, get a full explanation.
 pub(super) const FAILURES_MAX: usize = 20;
 
 /// What a call did to one object of a manifest.
@@ -30,27 +30,27 @@ pub(super) const FAILURES_MAX: usize = 20;
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum ApplyOutcome {
-    /// The object is new.
+    /// The object was created.
     Created,
-    /// The object has changed.
+    /// The object was changed.
     Configured,
-    /// The object had this content already.
+    /// The object already had this content.
     Unchanged,
     /// The deletion has begun. Finalizers and grace periods may keep the object for a while.
     Deleted,
-    /// The object has left the manifest, and its deletion has begun
-    /// (`ApplyOptions::prune`).
+    /// The object is no longer in the manifest, and its deletion has begun. See
+    /// `ApplyOptions::prune`.
     Pruned,
     /// There was no such object to delete.
     Absent,
-    /// The API server refused the object.
+    /// The API server rejected the object.
     Refused,
-    /// The call did not write the object, because the API server refused another. Or it did not
-    /// prune it, and a warning says why.
+    /// The object was not written because the API server rejected another one, or it was not pruned
+    /// for the reason given in a warning.
     Skipped,
 }
 
-/// One object of a manifest after a call. It prints as kubectl's line, such as
+/// The result of a call for one object of a manifest. It displays like kubectl's output, such as
 /// `deployment.apps/web created`.
 ///
 /// ```
@@ -66,35 +66,35 @@ pub enum ApplyOutcome {
 #[serde(rename_all = "camelCase")]
 #[non_exhaustive]
 pub struct Applied {
-    /// The object's position in the manifest, from zero. The former members of an ApplySet count on
-    /// from its end.
+    /// The object's zero-based position in the manifest. Former members of an ApplySet are numbered
+    /// after the manifest's last object.
     pub index: usize,
-    /// Its `apiVersion`.
+    /// The object's `apiVersion`, such as `apps/v1`.
     pub api_version: String,
-    /// Its kind.
+    /// The object's kind, such as `Deployment`.
     pub kind: String,
-    /// Its namespace; `None` for a cluster-scoped object.
+    /// The object's namespace, or `None` if it is cluster-scoped.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub namespace: Option<String>,
-    /// Its name.
+    /// The object's `metadata.name`.
     pub name: String,
-    /// What the call did, or would do without a dry run.
+    /// What the call did or, in a dry run, would have done.
     pub outcome: ApplyOutcome,
     /// Whether the call was a dry run.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub dry_run: bool,
-    /// The API server's warnings, repeated keys, and the reason why a dry run could not check the
-    /// object.
+    /// Warnings from the API server, about duplicate keys, and about why a dry run could not check
+    /// the object.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
-    /// The object as the API server returned it. Null after a deletion, and where a dry run could
+    /// The object as the API server returned it. It is null after a deletion, or if a dry run could
     /// not check it.
     #[serde(skip)]
     pub object: Value,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[doc(hidden)]
     pub location: Option<Location>,
-    /// The refusal.
+    /// The API server's error, if it rejected the object.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[doc(hidden)]
     pub status: Option<Status>,
@@ -104,7 +104,7 @@ pub struct Applied {
 }
 
 impl Applied {
-    /// `deployment.apps/web`, as kubectl names objects.
+    /// Returns the object's name as kubectl prints it, such as `deployment.apps/web`.
     pub(crate) fn title(&self) -> String {
         let group = self
             .api_version
@@ -147,7 +147,7 @@ impl fmt::Display for Applied {
     }
 }
 
-/// A text without line breaks and control characters, of a bounded length.
+/// Collapses a string to one line of limited length, without control characters.
 pub(crate) fn one_line(text: &str) -> String {
     let words = text
         .split(|letter: char| letter == ' ' || letter.is_control())
@@ -159,11 +159,11 @@ pub(crate) fn one_line(text: &str) -> String {
         .collect()
 }
 
-/// The answer to a call with a manifest.
+/// The result of applying or deleting a manifest.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Report {
-    /// The HTTP status: 200, that of the first refusal, 424 if an object has failed for good, or
-    /// 504 after a wait in vain.
+    /// The HTTP status: 200, the code of the first rejection, 424 if an object has failed
+    /// permanently, or 504 if the wait timed out.
     pub code: u16,
     /// What went wrong with the call as a whole.
     #[serde(default, skip_serializing_if = "String::is_empty")]
@@ -171,10 +171,10 @@ pub struct Report {
     /// The objects in the order of their first attempts.
     #[serde(default)]
     pub objects: Vec<Applied>,
-    /// The place of a mistake that kept the server from reading the manifest.
+    /// The location of an error that kept the server from parsing the manifest.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub location: Option<Location>,
-    /// A refusal that is about no object of the manifest, but about its ApplySet.
+    /// An error that concerns the ApplySet rather than an object of the manifest.
     #[serde(skip)]
     pub(crate) status: Option<Status>,
 }
@@ -183,7 +183,6 @@ impl Report {
     /// The code for an object that will never be ready.
     pub(crate) const FAILED: u16 = 424;
 
-    /// A report without objects.
     pub(crate) fn new(code: u16, message: String) -> Self {
         Self {
             code,
@@ -194,8 +193,8 @@ impl Report {
         }
     }
 
-    /// The report of a refusal that is about the ApplySet. `consequence` says what became of the
-    /// objects.
+    /// Creates the report for an error that concerns the ApplySet. `consequence` says what happened
+    /// to the objects.
     pub(crate) fn refused(status: Status, consequence: &str) -> Self {
         let report = Self::new(
             status.code,
@@ -207,7 +206,7 @@ impl Report {
         }
     }
 
-    /// A line for each object, each followed by its warnings.
+    /// Returns one line per object, each followed by its warnings.
     pub fn lines(&self) -> impl Iterator<Item = String> {
         self.objects.iter().flat_map(|object| {
             let warnings = object
@@ -218,7 +217,7 @@ impl Report {
         })
     }
 
-    /// The objects, or an error that begins with those that failed.
+    /// Returns the objects, or an error whose message starts with those that failed.
     pub fn into_result(self) -> Result<Vec<Applied>, Error> {
         if self.code == 200 {
             return Ok(self.objects);

@@ -1,5 +1,5 @@
-//! `POST /coracle/v1/apply` and `POST /coracle/v1/delete`: a whole manifest in, a line for each
-//! object out.
+//! `POST /coracle/v1/apply` and `POST /coracle/v1/delete`, which take a whole manifest and return
+//! one line per object.
 
 use coracle_api::{Response, Status};
 
@@ -9,12 +9,12 @@ use super::options::ApplyOptions;
 use super::report::Report;
 use super::run::{Run, Verb};
 
-/// Reads the options in a query.
+/// Parses the options in a query.
 pub fn options(query: Vec<(String, String)>) -> Result<ApplyOptions, Status> {
     ApplyOptions::from_query(query).map_err(Status::bad_request)
 }
 
-/// Reads a body. The error is the answer.
+/// Parses a request body. The error is the report to respond with.
 pub fn read(body: &[u8]) -> Result<Manifest, Report> {
     Manifest::parse(body).map_err(|error| {
         // `curl -d` removes the line breaks of a file.
@@ -31,7 +31,7 @@ pub fn read(body: &[u8]) -> Result<Manifest, Report> {
     })
 }
 
-/// The bytes that a manifest holds beside its text.
+/// Estimates the memory that a manifest uses in addition to its source text, in bytes.
 pub fn size(manifest: &Manifest) -> usize {
     manifest
         .entries
@@ -61,7 +61,7 @@ fn bad_request(message: String) -> Report {
     Report::new(400, message)
 }
 
-/// Lines for people, unless the client asks for JSON.
+/// Renders a report as plain text, unless the client asks for JSON.
 pub fn respond(report: &Report, accept: Option<&str>) -> Response {
     if accept.is_some_and(|accept| accept.contains("application/json")) {
         return Response::json(report.code, serde_json::json!(report).to_string());

@@ -1,5 +1,5 @@
-//! Applies or deletes a manifest: a dry run of every object, the writes, the pruning and the wait.
-//! Every way to apply a manifest ends here.
+//! Applies or deletes a manifest in four phases: a dry run of every object, the writes, pruning,
+//! and waiting. Every way of applying a manifest ends up here.
 
 use super::apply_set::ApplySet;
 use super::caller::Caller;
@@ -16,11 +16,11 @@ use super::{Manifest, wait};
 pub enum Verb {
     /// Server-side apply.
     Apply,
-    /// Deletion, with the dependents in the background.
+    /// Deletion, with background propagation to dependents.
     Delete,
 }
 
-/// One call with a manifest.
+/// One apply or delete of a manifest.
 #[expect(
     missing_debug_implementations,
     reason = "its caller may hold credentials"
@@ -34,7 +34,7 @@ pub struct Run<'a> {
     pub keeps_objects: bool,
 }
 
-/// How far the objects of a call have come.
+/// The last phase that a call's objects reached.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Reached {
     Check,
@@ -42,8 +42,8 @@ enum Reached {
 }
 
 impl Run<'_> {
-    /// Takes the manifest through all steps. The error is a mistake in the options, or an empty
-    /// manifest.
+    /// Runs all phases. Returns an error only for invalid options or an empty manifest, and reports
+    /// all other failures in the `Report`.
     pub async fn report(&self, manifest: &Manifest) -> Result<Report, String> {
         self.options.check(self.verb == Verb::Delete)?;
         if manifest.is_empty() {
@@ -83,22 +83,21 @@ impl Run<'_> {
         Pass::new(self.caller, self.options, set).keeping_objects(self.keeps_objects)
     }
 
-    /// Checks the items, and writes them unless the check finds a refusal that no other object can
-    /// cure.
+    /// Dry-runs the items, and then writes them unless the dry run finds a rejection that no other
+    /// object can resolve.
     async fn send(&self, items: &mut [Item<'_>], mut set: Option<&mut ApplySet>) -> Reached {
-        // A single write is its own check. An ApplySet adds the write of its parent.
+        // A single write needs no dry run, unless an ApplySet adds a write of its parent.
         if self.options.dry_run || items.len() > 1 || set.is_some() {
             let changes = self.pass(set.as_deref_mut()).check(items).await;
             if self.options.dry_run {
                 return Reached::Check;
             }
-            // Without any change, the writes would only meet the same refusals.
+            // If nothing would change, the writes would only run into the same rejections.
             let stops = |item: &Item<'_>| {
                 changes.are_held_back_by(item) || item.is_refused() && changes.count == 0
             };
             let is_held_back = items.iter().any(stops);
-            // The results were those of a dry run. Only its refusals stay, and only if the call
-            // ends here.
+            // Discard the dry run's results. Keep its rejections only if the call ends here.
             for item in &mut *items {
                 if !(is_held_back && item.is_refused()) {
                     item.reset(self.options);
@@ -112,8 +111,8 @@ impl Run<'_> {
         Reached::Writes
     }
 
-    /// Deletes the members of the set that are not among the applied items, and then waits for
-    /// both.
+    /// Deletes the members of the set that are not among the applied items, and then waits for both
+    /// the applied and the pruned objects.
     async fn prune(&self, items: Vec<Item<'_>>, set: ApplySet, reached: Reached) -> Report {
         let stay = if reached == Reached::Check {
             "nothing was changed"
@@ -138,7 +137,7 @@ impl Run<'_> {
         let mut items: Vec<Item<'_>> = items;
         items.extend(pruned);
         items.extend(spared);
-        // After a failure the parent keeps its wider record, so that the next apply finds the
+        // After a failure, the parent keeps its wider scope, so that the next apply finds the
         // remaining members.
         if let Some(report) = refusals(&items, reached) {
             return with_objects(report, items);
@@ -169,19 +168,19 @@ fn with_objects(report: Report, items: Vec<Item<'_>>) -> Report {
     }
 }
 
-/// The code and the last line for a call with refused objects; `None` without any.
+/// Returns the status code and summary line if any objects were rejected.
 fn refusals(items: &[Item<'_>], reached: Reached) -> Option<Report> {
     let refused: Vec<&Item<'_>> = items.iter().filter(|item| item.is_refused()).collect();
     let first = refused.first()?;
-    // Kubernetes answers 500 for an object that does not fit its schema, but the mistake is the
-    // client's.
+    // Kubernetes returns 500 for an object that does not fit its schema, but this is a client
+    // error.
     let code = if first.obstacle == Some(Obstacle::Schema) {
         422
     } else {
         first.applied.status.as_ref()?.code
     };
     let has = |obstacle| refused.iter().any(|item| item.obstacle == Some(obstacle));
-    // A CRD whose names are taken is stored although it counts as refused.
+    // A CRD whose names are taken is stored even though it counts as rejected.
     let may_be_written =
         has(Obstacle::Unavailable) || refused.iter().any(|item| item.written.is_some());
     let changed = items.iter().filter(|item| item.is_changed()).count();

@@ -1,5 +1,5 @@
-//! Finds the resource of a kind, among the cluster's own or in the discovery of an aggregated
-//! server.
+//! Maps a kind to its resource, using the cluster's own registry or an aggregated server's
+//! discovery documents.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ pub(super) struct Served {
     pub(super) version: GroupVersion,
     plural: String,
     pub(super) is_namespaced: bool,
-    /// Its key in the store; `None` for a resource of an aggregated server.
+    /// The resource's key in the store, or `None` if an aggregated server serves it.
     pub(super) stored: Option<GroupResource>,
 }
 
@@ -44,7 +44,7 @@ pub(super) struct Discovery {
 }
 
 impl Discovery {
-    /// The resource of a kind in one version; `None` if the cluster serves none.
+    /// Finds the resource of a kind in one version. Returns `None` if it is not served.
     pub(super) async fn resource(
         &mut self,
         caller: &Caller,
@@ -63,9 +63,10 @@ impl Discovery {
             self.versions
                 .insert(version.clone(), document.unwrap_or_default());
         }
-        // The request has brought this member's state up to date, so a second look may find a new
+        // The request has brought this member's state up to date, so checking again may find a new
         // CRD.
         Ok(own().or_else(|| {
+            // The segment check skips subresources, whose names contain a slash.
             let is_it = |one: &&Value| {
                 one["kind"] == kind && path_segment_name(text(one, "name")).is_empty()
             };
@@ -81,7 +82,7 @@ impl Discovery {
         }))
     }
 
-    /// The resource of a kind in any version; `None` if the cluster serves none.
+    /// Finds the resource of a kind in any version. Returns `None` if it is not served.
     pub(super) async fn any_version(
         &mut self,
         caller: &Caller,

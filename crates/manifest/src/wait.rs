@@ -1,8 +1,8 @@
-//! The wait after the writes of a manifest. It ends when nothing more will happen: each object is
-//! ready, gone or at rest, or one has failed.
+//! Waits after a manifest's writes until nothing more will happen: every object is ready, deleted
+//! or at rest, or one has failed.
 //!
-//! The state is read directly. The caller has just received each of these objects, so the result
-//! reveals little.
+//! The state is read directly, without authorization. The caller has just received each of these
+//! objects, so the result reveals little.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,19 +20,20 @@ use crate::condition::{self, Progress};
 
 /// An object that is not ready or gone yet.
 struct Awaited {
-    /// Its position among the items.
+    /// The object's index among the items.
     position: usize,
     key: ObjectKey,
-    /// The uid of a deleted object; `None` for an applied one.
+    /// The UID of a deleted object, or `None` for an applied one.
     deleted: Option<String>,
-    /// The revision of the store at the write, and later at the last look.
+    /// The store's revision at the write, and later at the most recent check.
     looked_at: Revision,
-    /// The object's revision that `progress` is about.
+    /// The object revision from which `progress` was computed.
     judged: Option<Revision>,
     progress: Progress,
 }
 
-/// Waits for the written items, and tells each that is not ready why. The report has no objects.
+/// Waits for the written items, and records the reason on each that is not ready. The returned
+/// report has no objects.
 pub(super) async fn until_settled(
     caller: &Caller,
     items: &mut [Item<'_>],
@@ -109,8 +110,8 @@ fn has_ended(view: &View, open: &mut Vec<Awaited>) -> bool {
     {
         return true;
     }
-    // Claims come last: a workload that is still pending may yet create their pods, and judging
-    // them reads all pods.
+    // Check claims last, because a pending workload may still create their pods, and checking a
+    // claim reads all pods.
     if open
         .iter()
         .any(|awaited| awaited.progress == Progress::Pending && !awaited.is_applied_claim())
@@ -144,6 +145,7 @@ impl Awaited {
                 .into();
             return;
         }
+        // A view from before the write would show the old object.
         if view.revision() < self.looked_at {
             return;
         }
@@ -161,8 +163,8 @@ impl Awaited {
         self.looked_at = view.revision();
     }
 
-    /// How a Job or a pod had ended that is gone now. With `ttlSecondsAfterFinished: 0`, both may
-    /// happen between two looks.
+    /// Returns how a Job or pod finished before it was deleted. With `ttlSecondsAfterFinished: 0`,
+    /// both can happen between two checks.
     fn end_before_deletion(&self, view: &View) -> Option<Progress> {
         let resource = &self.key.resource;
         if *resource != JOBS && *resource != PODS {
@@ -181,7 +183,7 @@ impl Awaited {
         self.deleted.is_none() && self.key.resource == PERSISTENT_VOLUME_CLAIMS
     }
 
-    /// Why the object is at rest; `None` if it is not.
+    /// Returns the reason why the object is at rest, if it is.
     fn rest(&self, view: &View, claims: &mut Claims) -> Option<&'static str> {
         match self.progress {
             Progress::AtRest(why) => Some(why),
@@ -202,7 +204,8 @@ struct Claims {
 }
 
 impl Claims {
-    /// Whether a claim's class binds it at its first pod, and no pod is on its way there.
+    /// Returns whether a claim's storage class waits for the first consumer, and no pending pod
+    /// uses the claim.
     fn waits_for_a_pod(&mut self, view: &View, key: &ObjectKey) -> bool {
         let Some(claim) = view.object(key).map(|claim| claim.value(None)) else {
             return false;
@@ -227,7 +230,7 @@ impl Claims {
     }
 }
 
-/// The claims of the pods that wait for the scheduler.
+/// Returns the claims used by pods that are waiting for the scheduler.
 fn used_claims(view: &View, namespace: &str) -> BTreeSet<ObjectKey> {
     let mut used = BTreeSet::new();
     for object in view.list(&PODS, Some(namespace)) {

@@ -22,10 +22,11 @@ mod code_cache;
 #[cfg(feature = "wasm")]
 pub use code_cache::CodeCache;
 
-/// The most functions of a host. Each name is in an annotation of its Node.
+/// The maximum number of functions per host. Every name is listed in an annotation on the host's
+/// Node.
 const FUNCTIONS_MAX: usize = 256;
 
-/// The clock of a cluster.
+/// The clock that a cluster runs on.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
@@ -46,13 +47,14 @@ pub enum ClusterClock {
     /// tokio's clock. Everything runs inline on the caller's current_thread runtime. With a paused
     /// clock (`#[tokio::test(start_paused = true)]`), time advances as soon as every task waits.
     ///
-    /// Such a cluster is in memory and has no socket, because disks and networks do not follow
-    /// virtual time. Its wall clock begins at 2026-01-01T00:00:00Z.
+    /// Such a cluster lives in memory and opens no sockets, because disks and networks do not
+    /// follow virtual time. Its wall clock starts at 2026-01-01T00:00:00Z.
     ///
-    /// With an image or `nodes(1)` it runs WebAssembly pods, too: guests
-    /// share the caller's runtime, sleep on its clock, and get random numbers from the seed. They
-    /// run ten million instructions a second, so the node can probe, limit and stop a spinning
-    /// guest. An hour of spinning takes minutes, and an idle hour takes a fraction of a second.
+    /// With an image or `nodes(1)`, the cluster also runs WebAssembly pods. Guests share the
+    /// caller's runtime, sleep on its clock, and get random numbers from the seed. They run ten
+    /// million instructions per virtual second, so the node can probe, limit and stop a spinning
+    /// guest. Simulating an hour of spinning takes minutes, while an idle hour takes a fraction of
+    /// a second.
     Virtual,
 }
 
@@ -74,9 +76,9 @@ pub struct ClusterConfig {
     pub seed: Option<u64>,
     pub images: Vec<Image>,
     pub capacity: Option<Capacity>,
-    /// The host's functions, by their image names as the host wrote them.
+    /// The host's functions, each with its image name exactly as the host wrote it.
     pub functions: Vec<(String, coracle_runtime_function::Function)>,
-    /// The names of the Services of `ClusterBuilder::service`.
+    /// The names of the Services added with `ClusterBuilder::service`.
     pub services: std::collections::BTreeSet<String>,
     pub spin_timeout: Option<Duration>,
     pub pod_range: Option<(Ipv4Addr, u8)>,
@@ -99,7 +101,7 @@ pub struct ClusterConfig {
     pub name: Option<String>,
     pub lan: bool,
     pub feature_level: Option<u32>,
-    /// Settings of the whole cluster, by their names in its own object.
+    /// Cluster-wide settings, keyed by their field names in the cluster's own object.
     pub cluster_settings: serde_json::Map<String, serde_json::Value>,
     pub start_timeout: Option<Duration>,
     pub audit: Option<AuditOptions>,
@@ -129,7 +131,7 @@ pub(crate) fn needs_daemon(method: &str) -> Error {
 }
 
 impl ClusterConfig {
-    /// Rejects the options that need a feature which this build lacks.
+    /// Rejects options that need a feature missing from this build.
     pub(crate) fn check_features(&self) -> Result<(), Error> {
         if cfg!(feature = "daemon") {
             return Ok(());
@@ -150,7 +152,7 @@ impl ClusterConfig {
         }
     }
 
-    /// The feature level that the members claim.
+    /// The feature level that the members advertise.
     pub(crate) fn level(&self) -> u32 {
         self.feature_level.unwrap_or(coracle_engine::FEATURE_LEVEL)
     }
@@ -164,12 +166,12 @@ impl ClusterConfig {
         )
     }
 
-    /// How many members the process has.
+    /// The number of members in this process.
     pub(crate) fn members_or_one(&self) -> u64 {
         self.members.unwrap_or(1)
     }
 
-    /// The address that ports of Services are opened at; `None`: they stay closed.
+    /// The address on which node ports listen, or `None` if they stay closed.
     #[cfg(feature = "daemon")]
     pub(crate) fn node_ports(&self) -> Option<IpAddr> {
         self.node_port_address.or_else(|| {
@@ -179,15 +181,15 @@ impl ClusterConfig {
         })
     }
 
-    /// Whether the cluster does more than kube-apiserver.
+    /// Whether the cluster runs controllers, rather than acting only as kube-apiserver.
     pub(crate) fn has_controllers(&self) -> bool {
         self.stand_in
             .as_ref()
             .is_none_or(|stand_in| stand_in.components.controllers)
     }
 
-    /// The memory of each member of this process. A cluster under virtual time must not depend on
-    /// the machine.
+    /// Each member's share of the machine's memory. This is `None` under virtual time, where the
+    /// cluster must not depend on the machine.
     pub(crate) fn member_memory(&self) -> Option<u64> {
         let memory = (self.clock == ClusterClock::System)
             .then(coracle_os::machine::memory)
@@ -211,7 +213,7 @@ impl ClusterConfig {
         }
     }
 
-    /// Takes the range that the cluster has kept, and refuses a request for another.
+    /// Adopts the cluster's stored pod range, and fails if a different one was requested.
     pub(crate) fn follow_pod_range(&mut self, kept: Option<(Ipv4Addr, u8)>) -> Result<(), String> {
         let asked = std::mem::replace(&mut self.pod_range, kept);
         let Ranges {
@@ -227,13 +229,14 @@ impl ClusterConfig {
         self.check_pod_range()
     }
 
-    /// Refuses an unusable pod range.
+    /// Rejects an unusable pod range.
     pub(crate) fn check_pod_range(&self) -> Result<(), String> {
         let Some((network, prefix)) = self.pod_range else {
             return Ok(());
         };
         let first = u32::from(network);
         let usual = ServerOptions::default();
+        // Two CIDR ranges overlap exactly when they agree on all bits of the shorter prefix.
         let common_bits = (first ^ u32::from(usual.ranges.service_network)).leading_zeros();
         let why = if !(8..=20).contains(&prefix) {
             "needs a prefix of 8 to 20 bits"
@@ -258,8 +261,8 @@ impl ClusterConfig {
         }
     }
 
-    /// The functions by their canonical image names. The error names a function or a Service that
-    /// the node could not run.
+    /// Returns the functions by canonical image name. The error identifies a function or Service
+    /// that the node could not run.
     pub(crate) fn checked_functions(&self) -> Result<BTreeMap<String, Function>, String> {
         let is_valid = |name: &str| {
             coracle_api::selector::is_dns_label(name) && name.starts_with(char::is_alphabetic)

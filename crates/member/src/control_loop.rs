@@ -1,7 +1,8 @@
-//! The loop around the control plane: inputs in, one step at a time, outputs carried out.
+//! The loop that drives the control plane: it receives inputs, runs one step at a time, and carries
+//! out the outputs.
 //!
-//! It runs on a thread of its own, or inline on the caller's runtime; it waits for nothing but its
-//! next input.
+//! The loop runs on its own thread, or inline on the caller's runtime. It never waits for anything
+//! except its next input.
 
 mod slow_log;
 
@@ -27,27 +28,27 @@ use coracle_server::api_server::ApiServer;
 use coracle_store::{Store, StoreOptions, View};
 use tokio::sync::oneshot;
 
-/// How many messages to other members wait for the disk at most: far more than while it works.
-/// Beyond it they are lost, as on a network.
+/// The maximum number of peer messages held back until the disk catches up. A healthy disk stays
+/// far below this. Further messages are dropped, as they could be on a network.
 const HELD_MAX: usize = 4096;
-/// How many inputs the brain takes between two checks of the timer.
+/// How many inputs the loop handles between two checks of the timer.
 const INPUTS_PER_ROUND: usize = 512;
-/// The time after which a round takes no further input. The connections to other members share the
-/// thread, and stand still during a round.
+/// A round accepts no more inputs after this long. The connections to other members share the
+/// thread, so they stall during a round.
 const ROUND_MAX: Duration = Duration::from_millis(10);
 
-/// Where the log goes.
+/// Where the log is stored.
 #[derive(Debug)]
 pub(crate) enum Disk {
-    /// Nowhere: the cluster is gone with its only member.
+    /// Nowhere. The cluster is lost when its only member stops.
     None,
-    /// Into memory that outlives the member.
+    /// In memory that outlives the member.
     Memory(Arc<MemoryDisk>),
-    /// Into a file.
+    /// In a file.
     File(Wal),
 }
 
-/// The brain's loop.
+/// Drives one member's control plane.
 pub(crate) struct ControlLoop {
     pub(crate) id: MemberId,
     pub(crate) plane: ControlPlane,
@@ -57,27 +58,28 @@ pub(crate) struct ControlLoop {
     pub(crate) disk: Disk,
     pub(crate) peers: Arc<Peers>,
     pub(crate) store: StoreOptions,
-    /// Where requests of the control plane are carried out.
+    /// The API server that serves the control plane's own requests.
     pub(crate) api: Arc<ApiServer>,
     pub(crate) supervisor: Arc<Supervisor>,
     pub(crate) requests: tokio::runtime::Handle,
-    /// The time of the last step, to notice when the clocks drift apart.
+    /// The time of the last step, used to detect the wall clock and the monotonic clock drifting
+    /// apart.
     pub(crate) last_step: Now,
     pub(crate) waits: Waits,
 }
 
-/// The requests and messages that wait for an output of the control plane.
+/// The requests and messages that are waiting for an output of the control plane.
 #[derive(Debug, Default)]
 pub(crate) struct Waits {
     proposals: BTreeMap<ProposalId, oneshot::Sender<ProposalOutcome>>,
     next_proposal: u64,
     reads: BTreeMap<ReadId, oneshot::Sender<Result<(), Interrupted>>>,
     next_read: u64,
-    /// Messages that go out when this batch is durable, in order.
+    /// Messages to send, in order, once their batch is durable.
     messages: VecDeque<(PersistId, MemberId, PeerMessage)>,
     durable: Option<PersistId>,
-    /// The last batch of a member without a log file. The brain reports it after a round, so that
-    /// the round's writes share entries.
+    /// The latest batch of a member without a log file. The loop reports it as persisted after a
+    /// round, so that the round's writes can share log entries.
     written: Option<PersistId>,
     /// Inputs for the next step, such as reports of unsent messages.
     next: Vec<Input>,
@@ -132,12 +134,13 @@ impl ControlLoop {
         // Closing the queue releases blocked senders, including the log's threads.
         self.inputs.close();
         if let Disk::File(wal) = self.disk {
-            // It blocks until everything is written.
+            // Closing the log blocks until everything is written.
             let _ = tokio::task::spawn_blocking(move || wal.close()).await;
         }
     }
 
     fn report_written(&mut self) {
+        // Reporting one batch can cause the control plane to write another.
         while let Some(id) = self.waits.written.take() {
             self.take(Input::Persisted(id).into());
         }
@@ -169,7 +172,7 @@ impl ControlLoop {
             }
             Message::Snapshot(snapshot, reply) => return self.receive(*snapshot, reply),
             Message::Status(reply) => {
-                // The caller may be gone.
+                // The caller may have stopped waiting.
                 let _ = reply.send(self.plane.status());
                 return;
             }
@@ -217,11 +220,13 @@ impl ControlLoop {
         self.last_step = now;
         while let Some(input) = inputs.pop() {
             let outputs = self.plane.step(self.last_step, input);
+            // Publish first, so that a client that receives an outcome can read its own write.
             self.publish();
             for output in outputs {
                 self.carry_out(output);
             }
             inputs.append(&mut self.waits.next);
+            // The clock can also jump during a step.
             let after = self.clock.now();
             if clock_jumped(std::mem::replace(&mut self.last_step, after), after) {
                 inputs.push(Input::ClockJumped);
@@ -246,7 +251,8 @@ impl ControlLoop {
             self.peers.follow(self.plane.view(), group);
             self.waits.listed = Some((listed, group.clone()));
         }
-        // A revocation must end its requests before they can see this view.
+        // Update the keyring first, so that requests with a revoked credential are canceled before
+        // they can see this view.
         if let Err(error) = self.api.keyring.follow(self.plane.view()) {
             self.supervisor
                 .fail(format!("cannot use the cluster's new keys: {error}"));
@@ -315,7 +321,7 @@ impl ControlLoop {
         }
     }
 
-    /// Sends the messages that waited for batches up to this one.
+    /// Sends the messages that were waiting for batch `id` or an earlier one.
     fn send_until(&mut self, id: PersistId) {
         self.waits.durable = self.waits.durable.max(Some(id));
         while self
@@ -331,7 +337,8 @@ impl ControlLoop {
     }
 
     fn send(&mut self, to: MemberId, message: PeerMessage) {
-        // A transaction that never left has certainly reached no leader.
+        // A forwarded transaction that was never sent cannot have reached a leader, so a failed
+        // send is reported as declined.
         let forwarded = match &message {
             PeerMessage::Forward {
                 boot, transactions, ..
@@ -375,12 +382,12 @@ impl ControlLoop {
                     }
                 });
             }
-            // The only member never reads a snapshot, but Raft drops no entry without one.
+            // A sole member never reads a snapshot, but Raft does not drop log entries without one.
             Disk::None => self.waits.next.push(Input::SnapshotSaved { index, term }),
         }
     }
 
-    /// Moves this member's snapshot to another member, elsewhere than here.
+    /// Sends this member's snapshot to another member from a background task.
     fn send_snapshot(&self, to: MemberId, message: coracle_raft::Message, mark: SnapshotMark) {
         let source = match &self.disk {
             Disk::File(wal) => Source::File(wal.snapshots()),
@@ -415,7 +422,7 @@ impl ControlLoop {
         });
     }
 
-    /// Takes a complete snapshot. Another thread syncs and decodes it.
+    /// Accepts a complete snapshot, which another thread decodes and syncs to disk.
     fn receive(&self, snapshot: SentSnapshot, reply: oneshot::Sender<()>) {
         let SentSnapshot {
             from,
@@ -432,6 +439,7 @@ impl ControlLoop {
         let brain = self.api.replica.brain.clone();
         self.requests.spawn(async move {
             let read = tokio::task::spawn_blocking(move || {
+                // Decode first, so that a corrupt snapshot is never stored.
                 let store = Store::restore(options, &state).map_err(|error| error.to_string())?;
                 target.write(mark.index, state)?;
                 Ok::<_, String>(Box::new(store))
@@ -456,7 +464,7 @@ impl ControlLoop {
     }
 }
 
-/// Where snapshots are.
+/// Where snapshots are stored.
 enum Source {
     Memory(Arc<MemoryDisk>),
     File(coracle_disk::Snapshots),

@@ -27,7 +27,7 @@ use crate::member::{Member, Process};
 #[cfg(feature = "daemon")]
 mod edge;
 
-/// The nodes of this process, and the members on other machines.
+/// Routes to pods, through the nodes in this process or the members on other machines.
 #[derive(Debug)]
 pub(crate) struct Ways {
     pub(crate) nodes: Arc<Nodes>,
@@ -78,7 +78,7 @@ impl Pods for Ways {
     }
 }
 
-/// The API server of a member. The reference is weak, because the API server has the data plane.
+/// A member's API server. The reference is weak because the API server owns the data plane.
 #[derive(Debug)]
 pub(crate) struct WeakApi {
     pub(crate) api: Weak<ApiServer>,
@@ -122,7 +122,7 @@ impl Api for WeakApi {
     }
 }
 
-/// The ranges of addresses of pods and of Services.
+/// Returns the address ranges of pods and Services.
 pub(crate) fn ranges(options: &ServerOptions) -> (Range, Range) {
     let pods = Range {
         network: options.ranges.pod_network,
@@ -137,8 +137,8 @@ pub(crate) fn ranges(options: &ServerOptions) -> (Range, Range) {
     )
 }
 
-/// Starts what a member serves beside its API: ports of Services, Ingresses, the host's network and
-/// the DNS. Gives the address of the DNS where the member serves it at one of this machine.
+/// Starts everything that a member serves besides its API: Service ports, Ingresses, the host
+/// network and DNS. Returns the DNS server's address if the member serves DNS on this machine.
 #[cfg_attr(
     not(feature = "daemon"),
     expect(
@@ -162,7 +162,8 @@ pub(crate) async fn start(
     Ok(None)
 }
 
-/// Starts the stopped Deployments that this member's connections wait for, until the member stops.
+/// Scales up the idle Deployments that this member's connections are waiting for. Runs until the
+/// member stops.
 async fn scale_from_zero(reconciler: Reconciler, plane: Arc<DataPlane>) {
     let scaler = &plane.scaler;
     let reporter = &tokio::sync::Mutex::new(Reporter::new(&plane, COMPONENT));
@@ -181,12 +182,13 @@ async fn scale_from_zero(reconciler: Reconciler, plane: Arc<DataPlane>) {
         .await;
 }
 
-/// Runs the privileged helper of [`coracle::program::ProgramOptions::host_network_helper`]. It
-/// changes the host's network as its standard input commands, until that input ends.
+/// Runs the privileged helper for [`coracle::program::ProgramOptions::host_network_helper`]. It
+/// reads commands from standard input and applies them to the host's network until the input is
+/// closed.
 ///
 /// # Errors
 ///
-/// When the input is not a valid order, or the output is closed.
+/// Fails if the input is not a valid command, or if standard output is closed.
 #[cfg(feature = "docker")]
 pub async fn help_host_network() -> std::io::Result<()> {
     use std::os::fd::AsFd as _;

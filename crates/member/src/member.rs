@@ -1,4 +1,4 @@
-//! One member of a cluster in this process: its brain and log, its API server, its node.
+//! One cluster member in this process: its control loop, log, API server and node.
 //!
 //! Several members may live in one process. Each has its own state, log, node and address.
 //! [`Process`] holds the parts that they share.
@@ -65,20 +65,20 @@ use crate::control_loop::{ControlLoop, Disk, Waits};
 use crate::data_plane::{self, Ways, WeakApi};
 use crate::{restart, start};
 
-/// The bytes of log after which a single member in memory drops its applied entries.
+/// The log size, in bytes, at which a sole in-memory member drops its applied entries.
 const UNREAD_LOG_BYTES_MAX: usize = 1 << 20;
 
 /// How long a shutdown waits for a task.
 const SHUTDOWN_WAIT: Duration = Duration::from_secs(10);
-/// How long it waits for the node. A busy Docker Engine removes containers slowly, and the systemd
-/// unit allows 90 seconds.
+/// How long a shutdown waits for the node. A busy Docker Engine removes containers slowly, and the
+/// systemd unit allows 90 seconds.
 const NODE_SHUTDOWN_WAIT: Duration = Duration::from_secs(75);
 
-/// The parts that the members of a process share. Only the code that starts and stops members takes
+/// The state shared by all members in a process. Only the code that starts and stops members uses
 /// it.
 #[expect(missing_debug_implementations, reason = "it holds the cluster's keys")]
 pub struct Process {
-    /// The process or helper that changes the host's network for them.
+    /// The process or helper that changes the host's network on behalf of the members.
     #[cfg(all(feature = "daemon", target_os = "linux"))]
     pub privileged: Arc<Privileged>,
     pub(crate) settings: ClusterConfig,
@@ -92,19 +92,19 @@ pub struct Process {
     pub(crate) logs: Arc<LogStore>,
     pub(crate) open_ports: Arc<OpenPorts>,
     pub(crate) traffic: Arc<Traffic>,
-    /// What members of an in-memory cluster keep while they are stopped.
+    /// The state that members of an in-memory cluster keep while they are stopped.
     pub(crate) disks: Mutex<BTreeMap<MemberId, Arc<MemoryDisk>>>,
-    /// The address of each member of this process. A restarted member takes it again.
+    /// The address of each member in this process. A restarted member reuses its address.
     pub(crate) addresses: RwLock<BTreeMap<MemberId, SocketAddr>>,
-    /// Which member of a cluster of several machines this is, where it can be one.
+    /// This process's membership record, if it can be part of a multi-machine cluster.
     pub(crate) member_file: Option<MemberFile>,
     pub shutdown: CancellationToken,
     pub(crate) audit: Option<Arc<AuditLog>>,
-    /// The faults of all clients, where administrators may inject them.
+    /// The faults injected for all clients, if administrators are allowed to inject them.
     pub(crate) faults: Option<Arc<Injector>>,
-    /// The reason of the first member that failed.
+    /// The error message of the first member that failed.
     pub(crate) failure: Arc<OnceLock<String>>,
-    /// The queue of orders to stop and start this process's members.
+    /// The queue of commands to stop and start this process's members.
     pub orders: (
         mpsc::Sender<Order>,
         tokio::sync::Mutex<mpsc::Receiver<Order>>,
@@ -120,15 +120,15 @@ pub struct Member {
     pub(crate) id: MemberId,
     pub(crate) api: Arc<ApiServer>,
     pub server: Arc<HttpServer>,
-    /// The address of its node, where others reach it.
+    /// The address at which others can reach this member's node.
     pub(crate) node_address: watch::Sender<Option<IpAddr>>,
     /// Whether the member is the leader.
     pub(crate) leads: watch::Receiver<bool>,
-    /// The queue of its node loop, once that runs.
+    /// The event queue of the node loop, once the loop is running.
     pub(crate) nodes: Option<mpsc::UnboundedSender<News>>,
     brain: JoinHandle<()>,
     tasks: Vec<Task>,
-    /// The lock of its log, unless its state is in memory.
+    /// The lock on the log, or `None` if the state is in memory.
     lock: Option<LogLock>,
 }
 
@@ -136,12 +136,12 @@ pub struct Member {
 struct Task {
     name: &'static str,
     handle: JoinHandle<()>,
-    /// How long a shutdown waits for it.
+    /// How long a shutdown waits for this task.
     wait: Duration,
 }
 
 impl Process {
-    /// The ids of the members that this process has.
+    /// Returns the IDs of the members in this process.
     pub fn members(&self) -> impl Iterator<Item = MemberId> + use<> {
         let first = self
             .member_file
@@ -155,7 +155,7 @@ impl Process {
         self.member_file.as_ref()?.worker.as_ref()
     }
 
-    /// Opens the way to other machines, where this process can have peers there.
+    /// Sets up the peer network, if this process can have peers on other machines.
     pub(crate) fn connect(&self, address: Option<SocketAddr>) -> Result<(), Error> {
         let (Some(member_file), Some(directory), Some(address)) =
             (&self.member_file, &self.directory, address)
@@ -186,8 +186,8 @@ impl Process {
         Ok(())
     }
 
-    /// The address of a member's node: its node ports are open there. `None` where the member has
-    /// no socket, or its machine no network.
+    /// Returns the address of a member's node, where its node ports are open. Returns `None` if the
+    /// member has no socket or its machine has no network.
     pub(crate) fn node_address(&self, id: MemberId) -> Option<IpAddr> {
         let listening = *self
             .addresses
@@ -200,7 +200,7 @@ impl Process {
         told.parse().ok().map(|address: SocketAddr| address.ip())
     }
 
-    /// The name of a member, which its node has, too.
+    /// Returns the name of a member, which is also the name of its node.
     pub(crate) fn name_of(&self, id: MemberId) -> String {
         self.member_file.as_ref().map_or_else(
             || start::name_of(&self.settings, id),
@@ -208,12 +208,14 @@ impl Process {
         )
     }
 
-    /// Whether this process has one member, the others on other machines if there are any.
+    /// Returns whether this process runs a single member. Other members may still run on other
+    /// machines.
     pub(crate) fn is_single(&self) -> bool {
         self.settings.members_or_one() == 1
     }
 
-    /// The data directory of a member: the cluster's, or a folder in it where there are several.
+    /// Returns a member's data directory: the cluster's own, or a subdirectory if the process has
+    /// several members.
     pub(crate) fn directory_of(&self, id: MemberId) -> Option<DataDirectory> {
         Some(
             self.directory
@@ -232,6 +234,7 @@ impl Process {
         } else {
             Config::single(id)
         };
+        // A member that joined learns the voters from the leader.
         let voters = if joined {
             Vec::new()
         } else {
@@ -290,6 +293,7 @@ impl Process {
         let authenticator = Authenticator::new(Arc::clone(keyring), options.issuer.clone());
         let rng = Arc::new(Mutex::new(rng));
         let (pod_range, service_range) = data_plane::ranges(&options);
+        // The data plane needs a reference back to the API server that owns it.
         Arc::new_cyclic(|api| ApiServer {
             data_plane: Arc::new(DataPlane {
                 node: self.name_of(id),
@@ -404,7 +408,7 @@ impl Process {
 }
 
 impl Member {
-    /// Starts a member's brain from its stored state, without waiting for a leader.
+    /// Starts a member's control loop from its stored state, without waiting for a leader.
     pub fn begin(
         process: &Process,
         id: MemberId,
@@ -451,7 +455,8 @@ impl Member {
                 (Disk::Memory(disk), restored)
             }
             (None, None) => {
-                // No peer and no restart reads this log, and its snapshots cost nothing.
+                // Nothing reads this log, since there are no peers or restarts, and its snapshots
+                // are free. So compact it early.
                 plane_options.snapshot_after = UNREAD_LOG_BYTES_MAX;
                 plane_options.raft.tail = 0;
                 (Disk::None, None)
@@ -465,7 +470,8 @@ impl Member {
         );
         let api = process.api_server(id, Arc::new(replica), options, rng);
         let server = Arc::new(process.http_server(id, &api, metrics));
-        // A member of the same process cannot wait for room, so it sends into the longer queue.
+        // A member in the same process cannot wait for space in a queue, so it sends to the longer
+        // one.
         process
             .peers
             .join(id, brain.queue(Priority::Ordinary).clone());
@@ -500,7 +506,7 @@ impl Member {
         })
     }
 
-    /// Starts a worker, which has no brain and an empty log.
+    /// Starts a worker, which has no control loop and an empty log.
     fn begin_worker(
         process: &Process,
         directory: &DataDirectory,
@@ -564,7 +570,7 @@ impl Member {
         })
     }
 
-    /// The handles for a controller that needs IO.
+    /// Returns the handles for a controller that needs I/O.
     pub(crate) fn reconciler(&self) -> Reconciler {
         Reconciler::new(
             &self.api.replica,
@@ -573,8 +579,8 @@ impl Member {
         )
     }
 
-    /// Starts a task that lives as long as the member. When a defect ends the task, the member
-    /// stops and says so: without the task it would only look alive.
+    /// Spawns a task that lives as long as the member. If a bug terminates the task, the member
+    /// stops and reports it, because it would otherwise look alive without working.
     pub(crate) fn spawn(
         &mut self,
         name: &'static str,
@@ -583,10 +589,10 @@ impl Member {
         self.watch(name, Box::pin(task), SHUTDOWN_WAIT);
     }
 
-    /// Starts the loop of the member's nodes, as [`Self::spawn`] starts other tasks.
+    /// Like [`Self::spawn`], but for the member's node loop.
     pub(crate) fn spawn_nodes(&mut self, nodes: NodeLoop) {
-        // A stopping node removes containers and files after the log has closed. That cleanup would
-        // also remove a new start's containers.
+        // A stopping node removes containers and files after the log has closed. Hold the lock
+        // until it finishes, or that cleanup could remove the containers of a restarted member.
         let lock = self.lock.clone();
         let run = async move {
             nodes.run().await;
@@ -602,7 +608,7 @@ impl Member {
         self.tasks.push(Task { name, handle, wait });
     }
 
-    /// Serves HTTPS, and other members where there is a network.
+    /// Serves HTTPS, and also peer connections if there is a peer network.
     pub(crate) fn serve(
         &mut self,
         process: &Process,
@@ -672,7 +678,7 @@ impl Member {
         self.server.replica.shutdown.cancel();
     }
 
-    /// Stops it and waits until everything is written.
+    /// Stops the member and waits until everything is written.
     pub async fn stop(self, process: &Process) {
         self.cut(process);
         let brain = Task {
@@ -692,7 +698,7 @@ impl Member {
     }
 }
 
-/// Puts the brain on a thread of its own, or beside the caller under virtual time.
+/// Runs the control loop on its own thread, or on the caller's runtime under virtual time.
 fn spawn_brain(brain: ControlLoop, clock: ClusterClock) -> Result<JoinHandle<()>, Error> {
     if clock == ClusterClock::Virtual {
         return Ok(coracle_network::task::spawn(brain.run()));
@@ -718,9 +724,10 @@ fn spawn_brain(brain: ControlLoop, clock: ClusterClock) -> Result<JoinHandle<()>
             Error::new(ErrorKind::Runtime, "cannot start the brain's thread").because(source)
         })?;
     Ok(coracle_network::task::spawn(async move {
+        // The sender is dropped without sending only if the thread panicked.
         if done.await.is_err() {
-            // The member cannot continue without its brain. Its peers and its log still have every
-            // write.
+            // The member cannot continue without its control loop. Its peers and its log still have
+            // every write.
             supervisor.fail("a panic stopped the member; the log says where".into());
         }
     }))

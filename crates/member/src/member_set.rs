@@ -1,5 +1,4 @@
-//! The members that run in this process: the last steps of their start, their restarts, and their
-//! shutdown.
+//! The members that run in this process: the final steps of startup, restarts, and shutdown.
 
 mod connector;
 mod network;
@@ -31,23 +30,20 @@ use self::spin::SpinDetector;
 use crate::member::{Member, Process};
 use crate::{data_plane, start};
 
-/// How long a member that starts again may take to hear of a leader and to catch up.
+/// How long a restarted member may take to find a leader and catch up.
 const CATCH_UP_WAIT: Duration = Duration::from_secs(30);
-/// Why locks are not poisoned.
+/// The `expect` message for acquiring a lock.
 const UNBROKEN: &str = "nothing panics while it holds the lock";
 
-/// The members of a cluster that live in this process. Dropping it stops them without waiting.
+/// The cluster members that live in this process. Dropping the set stops them without waiting.
 pub struct MemberSet {
-    /// What the members share.
     pub process: Arc<Process>,
-    /// The members that are running.
     pub running: RwLock<BTreeMap<MemberId, Member>>,
     /// Killed and stopped members that may still be flushing their logs or removing their
     /// containers.
     ending: Mutex<BTreeMap<MemberId, JoinHandle<()>>>,
-    /// Where the DNS is served.
     dns_address: Mutex<Option<SocketAddr>>,
-    /// The members as clients find them.
+    /// The members' servers, for clients inside this process.
     pub servers: Arc<Servers>,
     spin: Arc<SpinDetector>,
 }
@@ -84,12 +80,13 @@ impl MemberSet {
         }
     }
 
-    /// The first member that runs. When none runs, a stopped one answers, if only that it stops.
+    /// Returns the server of the first running member. If none is running, this is a stopped
+    /// member's server, which can only report that it is stopping.
     pub fn server(&self) -> Arc<HttpServer> {
         self.servers.best()
     }
 
-    /// Puts the members of a new cluster into its list.
+    /// Creates or updates the member list's records for the members in this process.
     pub(crate) async fn list_members(&self) -> ClusterResult<()> {
         let network = self.process.peers.network();
         if self.process.is_single() && network.is_none() {
@@ -121,8 +118,8 @@ impl MemberSet {
                 // A machine without a network keeps its recorded addresses.
                 record.addresses.clone_from(&found.addresses);
             }
-            // After a restore or recovery, the record describes another machine. After a start at a
-            // new address, it has the old address.
+            // The stored record can be stale: it describes another machine after a restore or
+            // recovery, and has the old address after a start at a new one.
             let transaction = match &found {
                 None => record.create(&view),
                 Some(found) if *found != record => record.update(&view),
@@ -136,7 +133,7 @@ impl MemberSet {
         Ok(())
     }
 
-    /// Starts the rest of a member after its brain: the node, the listener and node ports.
+    /// Starts the rest of a member after its control loop: the node, the listener and node ports.
     pub(crate) fn complete(
         &self,
         id: MemberId,
@@ -150,8 +147,8 @@ impl MemberSet {
                 .get(&id)
                 .map(|member| member.api.token_publisher(id));
             if let Some(publisher) = publisher {
-                // A client may take this member's token to another member at once. The task repeats
-                // a failed attempt, and reports it.
+                // Publish now, because a client may immediately use this member's token with
+                // another member. If this fails, the background task retries and logs the error.
                 let _ = publisher.publish().await;
             }
             self.start_node(id).await?;
@@ -162,8 +159,11 @@ impl MemberSet {
         })
     }
 
-    /// Starts a member's node and the ports of Services, unless they run. Neither needs a majority.
+    /// Starts a member's node and Service ports, unless they are already running. Neither needs a
+    /// majority.
     pub(crate) async fn start_node(&self, id: MemberId) -> ClusterResult<()> {
+        // Take the member out of the map, because the lock cannot be held across an await. It is
+        // put back even if the start fails.
         let Some(mut member) = self.running.write().expect(UNBROKEN).remove(&id) else {
             return Ok(());
         };
@@ -240,8 +240,8 @@ impl MemberSet {
         )
     }
 
-    /// One line for the owner of a member that [was removed](Self::was_removed): how to join anew,
-    /// and which claims that destroys.
+    /// Returns one line of advice for the owner of a member that [was removed](Self::was_removed):
+    /// how to rejoin, and which claims rejoining destroys.
     pub fn advice_for_removed(&self) -> String {
         coracle_node_driver::claims::advice_for_removed(self.process.settings.data_dir.as_deref())
     }
@@ -280,7 +280,8 @@ impl MemberSet {
         *self.dns_address.lock().expect(UNBROKEN)
     }
 
-    /// Sends a request to the best member. A request without a user is the administrator's.
+    /// Sends a request to the best available member. A request without a user runs as the
+    /// administrator.
     pub async fn request(&self, mut request: Request) -> Response {
         if request.user == UserInfo::default() {
             request.user = UserInfo::admin("admin");
@@ -303,6 +304,7 @@ impl MemberSet {
             .values()
             .next()
             .map(|member| Arc::clone(&member.server));
+        // Transferring leadership only helps if the other members outlive this process.
         if let Some(server) = single.filter(|_| self.process.is_single()) {
             server.replica.hand_over().await;
         }
@@ -331,7 +333,7 @@ impl MemberSet {
             .ok_or_else(stopped)
     }
 
-    /// The address at which a member listens, also while it is stopped.
+    /// Returns a member's listen address, even while the member is stopped.
     pub fn address_of(&self, id: MemberId) -> Option<SocketAddr> {
         self.process
             .addresses
@@ -372,7 +374,7 @@ impl MemberSet {
         ended
     }
 
-    /// Stops a member after it has handed over its leadership, and waits for it.
+    /// Transfers a member's leadership, stops the member, and waits for it to finish.
     pub async fn stop(&self, id: MemberId) {
         if let Ok(server) = self.server_of(id) {
             server.replica.hand_over().await;
@@ -380,7 +382,7 @@ impl MemberSet {
         let _ = self.end(id).await;
     }
 
-    /// Starts a stopped member again, and waits until it has caught up.
+    /// Restarts a stopped member, and waits until it has caught up.
     pub async fn restart(&self, id: MemberId) -> ClusterResult<()> {
         if self.server_of(id).is_ok() {
             return Err(Error::new(
@@ -388,6 +390,7 @@ impl MemberSet {
                 format!("member {} is already running", id.0),
             ));
         }
+        // The previous instance may still hold the port and the lock on the log.
         let ending = self.ending.lock().expect(UNBROKEN).remove(&id);
         if let Some(ending) = ending {
             let _ = ending.await;
@@ -400,7 +403,8 @@ impl MemberSet {
         let mut views = member.server.replica.views.clone();
         self.servers.set(id, &member.server);
         self.running.write().expect(UNBROKEN).insert(id, member);
-        // The view comes with a lock, which would stop the brain for the rest of the start.
+        // Drop the view right away. It holds a lock that would block the control loop for the rest
+        // of the start.
         let current = async { views.wait_for(start::is_bootstrapped).await.map(drop) };
         let started = match tokio::time::timeout(CATCH_UP_WAIT, current).await {
             Ok(Ok(())) => self.complete(id, listener).await,
@@ -418,7 +422,7 @@ impl MemberSet {
             }
         };
         if started.is_err() {
-            // Half a member would be in the way of the next try.
+            // A half-started member would block the next attempt.
             self.stop(id).await;
         }
         started

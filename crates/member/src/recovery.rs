@@ -1,7 +1,8 @@
-//! A cluster that lost its majority for good: one survivor becomes the whole of it.
+//! Recovers a cluster that has permanently lost its majority, by turning one surviving member into
+//! the whole cluster.
 //!
-//! Nothing here runs a member; the directory is changed while no process uses it, and then started
-//! as usual.
+//! Recovery works offline. It rewrites the data directory while no process is using it, and the
+//! member is then started as usual.
 
 use std::path::{Path, PathBuf};
 
@@ -36,30 +37,30 @@ use crate::restart;
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Recovered {
-    /// The id of the surviving member.
+    /// The ID of the surviving member.
     pub member: u64,
     /// The survivor's last log index. Later entries are lost.
     pub index: u64,
-    /// That entry's term.
+    /// The Raft term of the survivor's last log entry.
     pub term: u64,
     /// The survivor's commit index. Recovery also keeps the later entries, because the cluster may
     /// have acknowledged some of them.
     pub commit: u64,
-    /// The time of the last entry, RFC 3339: later writes are lost.
+    /// The time of the last entry, in RFC 3339 format. Later writes are lost.
     pub time: String,
-    /// The revision that the cluster begins with.
+    /// The revision at which the recovered cluster starts.
     pub revision: u64,
-    /// The folder to which recovery moved the other members of the same directory.
+    /// Where recovery moved the data of the other members that shared the data directory.
     pub aside: Option<PathBuf>,
-    /// Members of the same directory whose data could not be read, and why.
+    /// The members in the same data directory whose data could not be read, each with the reason.
     pub unreadable: Vec<String>,
     /// The claims whose only copy is on a lost member, each as `NAMESPACE/NAME (on NODE)`.
     pub stranded: Vec<String>,
-    /// The imported images that only lost members have, by their canonical names.
+    /// The canonical names of the imported images that exist only on lost members.
     pub stranded_images: Vec<String>,
-    /// The names of the other full members, which are removed.
+    /// The names of the other full members, which recovery removes.
     pub removed: Vec<String>,
-    /// The names of the workers, which stay members and keep their volumes.
+    /// The names of the workers, which remain members and keep their volumes.
     pub workers: Vec<String>,
 }
 
@@ -72,22 +73,24 @@ struct Survivor {
     data: Restored,
 }
 
-/// Turns a data directory into a cluster with one full member. Recovery applies the whole log and
-/// removes every other full member, so the next start deletes their Nodes and replaces their pods.
-/// Workers stay. The cluster gets a new incarnation, and its revision jumps, so clients list again.
-/// In a shared directory the survivor is `member`, or the member with the newest log.
+/// Turns a data directory into a cluster with one full member.
+///
+/// Recovery applies the whole log and removes every other full member, so the next start deletes
+/// their Nodes and replaces their pods. Workers remain. The cluster gets a new incarnation and its
+/// revision jumps forward, which makes clients list again. If several members share the directory,
+/// the survivor is `member`, or by default the member with the newest log.
 ///
 /// Never start the removed members with their old data: they would continue the old cluster.
 ///
 /// # Errors
 ///
-/// When the directory is in use, is not a cluster's, or cannot be read or written. A failure loses
-/// nothing, and you can try again.
+/// Fails if the directory is in use, is not a cluster's data directory, or cannot be read or
+/// written. No data is lost on failure, so you can try again.
 pub fn recover(directory: &Path, member: Option<u64>) -> Result<Recovered, Error> {
     Recovery::prepare(directory, member)?.commit()
 }
 
-/// A recovery that has written nothing yet. It holds the lock of the survivor's log.
+/// A planned recovery that has not written anything yet. It holds the lock on the survivor's log.
 #[derive(Debug)]
 pub struct Recovery {
     whole: DataDirectory,
@@ -105,7 +108,7 @@ impl Recovery {
     ///
     /// # Errors
     ///
-    /// When the directory is in use, is not a cluster's, or cannot be read.
+    /// Fails if the directory is in use, is not a cluster's data directory, or cannot be read.
     pub fn prepare(directory: &Path, member: Option<u64>) -> Result<Self, Error> {
         if !directory.join(MARK).exists() {
             let message = format!("{} is not a cluster's data directory", directory.display());
@@ -121,6 +124,7 @@ impl Recovery {
         for folder in whole.member_folders()? {
             match read(&whole, &folder) {
                 Ok(survivor) => survivors.push(survivor),
+                // In a shared directory, another member may still be intact.
                 Err(error) if error.kind() == ErrorKind::Corrupt && !folder.is_empty() => {
                     unreadable.push(format!("{folder}: {error}"));
                 }
@@ -130,6 +134,7 @@ impl Recovery {
         if let Some(member) = member {
             survivors.retain(|survivor| survivor.id.0 == member);
         }
+        // Raft's order: the log with the higher last term is newer, and length breaks ties.
         let newest = survivors.into_iter().max_by_key(|survivor| {
             let last = recovery::last_entry(&survivor.data.raft);
             (last.term, last.index)
@@ -143,16 +148,16 @@ impl Recovery {
         plan(whole, newest.ok_or_else(none)?, unreadable)
     }
 
-    /// What [`Self::commit`] will return, apart from [`Recovered::aside`].
+    /// Returns what [`Self::commit`] will return, except for [`Recovered::aside`].
     pub fn outcome(&self) -> &Recovered {
         &self.outcome
     }
 
-    /// Writes the new state, where a cluster of one member has its log.
+    /// Writes the new state to the location where a single-member cluster keeps its log.
     ///
     /// # Errors
     ///
-    /// When the directory cannot be written. A failure loses nothing.
+    /// Fails if the directory cannot be written. No data is lost on failure.
     pub fn commit(self) -> Result<Recovered, Error> {
         let Self {
             whole,
@@ -164,13 +169,14 @@ impl Recovery {
         } = self;
         let is_shared = !folder.is_empty();
         if is_shared {
-            // The member's name loses its number, so its new node must take the volumes over.
+            // The member's name loses its numeric suffix, so the renamed node must adopt the
+            // volumes.
             let own = whole.path().join(&folder);
             for volume in &volumes {
                 volumes::mark_restored(&own, volume)
                     .map_err(|source| Error::file("write", &own, source))?;
             }
-            // The survivor's own log stays until the new one is complete, so that a crash loses
+            // Keep the survivor's own log until the new one is complete, so that a crash loses
             // nothing.
             log = lock(&whole)?;
         }
@@ -205,7 +211,7 @@ fn read(whole: &DataDirectory, folder: &str) -> Result<Survivor, Error> {
     })
 }
 
-/// Applies all that the survivor's log has, and removes the other full members.
+/// Applies the survivor's entire log in memory, and removes the other full members.
 fn plan(
     whole: DataDirectory,
     survivor: Survivor,
@@ -269,7 +275,7 @@ fn plan(
     })
 }
 
-/// The names of the imported images that no other node than those of these members has.
+/// Returns the names of the imported images that exist only on these members' nodes.
 fn images_only_on(view: &View, members: &[MemberRecord]) -> Vec<String> {
     let is_lost = |node: &str| members.iter().any(|member| member.name == node);
     let is_stranded = |image: ClusterImage| !image.is_removed && image.holders().all(is_lost);
@@ -281,7 +287,7 @@ fn images_only_on(view: &View, members: &[MemberRecord]) -> Vec<String> {
         .collect()
 }
 
-/// The claims of the local volumes on these members.
+/// Returns the claims of the local volumes on these members.
 fn claims_on(view: &View, members: &[MemberRecord]) -> Vec<String> {
     let mut claims = Vec::new();
     for MemberRecord { name, .. } in members {
@@ -294,35 +300,37 @@ fn claims_on(view: &View, members: &[MemberRecord]) -> Vec<String> {
     claims
 }
 
-/// Generates a new key for a data directory, encrypts everything with it, and deletes the old keys.
-/// The cluster must not run.
+/// Generates a new key for a data directory, re-encrypts everything with it, and deletes the old
+/// keys. The cluster must not be running.
 ///
 /// # Errors
 ///
-/// When the directory is not a cluster's, is in use, or cannot be read or written. You can try
-/// again: the file keeps the old and new keys until everything is encrypted anew.
+/// Fails if the directory is not a cluster's data directory, is in use, or cannot be read or
+/// written. It is safe to try again, because the key file keeps both the old and the new keys until
+/// everything is re-encrypted.
 pub fn rotate_keys(directory: &Path) -> Result<(), Error> {
     coracle_disk::rotate_keys(directory).map_err(Error::from)
 }
 
-/// Deletes a cluster's data directory and its keys. It refuses any other directory.
+/// Deletes a cluster's data directory and its keys. Any other directory is left untouched.
 ///
 /// # Errors
 ///
-/// When the directory is not a cluster's, is in use, or cannot be deleted.
+/// Fails if the directory is not a cluster's data directory, is in use, or cannot be deleted.
 pub fn delete_data(directory: &Path) -> Result<(), Error> {
     coracle_disk::delete_data(directory).map_err(Error::from)
 }
 
-/// Deletes the files that containers left in a cluster's data directory. They may belong to other
-/// users, so the Docker Engine at this socket deletes them. The cluster must not run.
+/// Deletes the files that containers left in a cluster's data directory. The files may belong to
+/// other users, so the Docker Engine at `socket` deletes them. The cluster must not be running.
 ///
 /// # Errors
 ///
-/// When the directory is missing or in use, or when the Engine is unreachable or fails to delete a
-/// file.
+/// Fails if the directory is missing or in use, or if Docker Engine is unreachable or cannot delete
+/// a file.
 #[cfg(feature = "docker")]
 pub async fn delete_container_files(directory: &Path, socket: &Path) -> Result<(), Error> {
+    // Hold the locks throughout, so that no member can start during the deletion.
     let _locks = coracle_disk::lock_members(directory)?;
     for folder in ["docker", coracle_node_driver::claims::VOLUMES] {
         let removed =

@@ -10,14 +10,14 @@ use coracle_store::{Entry, Store, StoreOptions};
 #[derive(Debug)]
 pub(crate) struct Opened {
     pub(crate) log: LogFile,
-    /// The log's member; `None` for a log that was never written.
+    /// The member that owns the log, or `None` if the log was never written.
     pub(crate) member: Option<MemberId>,
-    /// The member's initial state; `None` before its first start.
+    /// The member's initial state, or `None` before its first start.
     pub(crate) restored: Option<Restored>,
 }
 
-/// Opens the log of a data directory, which is that of this member or, without one, of any. An
-/// entry or a state that this version cannot read is refused before anything is applied.
+/// Opens the log in a data directory. If `member` is given, the log must belong to that member. An
+/// entry or snapshot that this version cannot read is rejected before anything is applied.
 pub(crate) fn open(
     directory: &DataDirectory,
     member: Option<MemberId>,
@@ -67,7 +67,7 @@ fn restored(
     })
 }
 
-/// The initial state of a member of an in-memory cluster.
+/// Restores the initial state of a member of an in-memory cluster.
 pub(crate) fn in_memory(found: Found, options: &StoreOptions) -> Restored {
     let store = found
         .state

@@ -12,7 +12,7 @@ use serde_json::{Map, Value, json};
 
 /// The port of a host's Service, and of its pods.
 pub const PORT: u16 = 80;
-/// The label of a Service's pods.
+/// The label that selects a Service's pods.
 const POD_LABEL: &str = "coracle.dev/host-service";
 
 /// The image name of a Service's function.
@@ -20,7 +20,7 @@ pub fn image(name: &str) -> String {
     format!("coracle.dev/host/{name}")
 }
 
-/// Has the node publish its host's functions, for the scheduler, and its services, for their
+/// Makes the node advertise its host's functions to the scheduler, and its services to their
 /// DaemonSets.
 pub(crate) fn describe<'a>(
     config: &mut NodeConfig,
@@ -38,13 +38,14 @@ pub(crate) fn describe<'a>(
     );
 }
 
-/// The request that removes from a Node what only an earlier start of its host had. The agent adds
-/// metadata, and never removes any.
+/// Builds the request that removes a Node's stale function and service metadata, left from an
+/// earlier start of its host. This is needed because the agent only ever adds metadata.
 pub(crate) fn withdrawal(view: &View, config: &NodeConfig) -> Option<Request> {
     let node = view.object(&ObjectKey::new(NODES, "", &config.name))?;
     let is_stale = |label: &&String| {
         label.starts_with(HOST_SERVICE_LABEL) && !config.labels.contains_key(*label)
     };
+    // In a merge patch, null deletes a key.
     let labels: Map<_, _> = node
         .metadata()
         .labels
@@ -72,14 +73,14 @@ pub(crate) fn withdrawal(view: &View, config: &NodeConfig) -> Option<Request> {
     )
 }
 
-/// The requests that apply a Service and its DaemonSet. They force nothing, so they take no field
-/// from another owner.
+/// Builds the requests that apply a Service and its DaemonSet. They do not force conflicts, so they
+/// never take a field from another manager.
 pub(crate) fn applications(name: &str) -> [Request; 2] {
     let labels = json!({POD_LABEL: name});
     let metadata = json!({"name": name, "namespace": "default"});
     let container = json!({
         "name": name, "image": image(name), "imagePullPolicy": "Never", "ports": [{"name": "http", "containerPort": PORT}],
-        // The strictest level of Pod Security asks for these.
+        // The `restricted` Pod Security level requires these.
         "securityContext": {
             "runAsNonRoot": true, "allowPrivilegeEscalation": false,
             "capabilities": {"drop": ["ALL"]}, "seccompProfile": {"type": "RuntimeDefault"},

@@ -1,5 +1,5 @@
-//! The settings with which a cluster stands in for kube-apiserver in a test suite.
-//! `coracle envtest` reads them from that server's flags.
+//! Settings for a cluster that stands in for kube-apiserver in a test suite. `coracle envtest`
+//! reads them from kube-apiserver's flags.
 
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -11,25 +11,25 @@ use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 
-/// A test suite's settings for its API server. Such a cluster opens no port of a Service, because
-/// suites run side by side.
+/// A test suite's settings for its API server. Such a cluster opens no Service ports, because
+/// suites run in parallel.
 #[derive(Clone, Default)]
 pub struct StandIn {
-    /// The certificate chain that the server shows, PEM.
+    /// The server's certificate chain, in PEM format.
     pub certificate: String,
-    /// Its private key, PEM.
+    /// The server's private key, in PEM format.
     pub key: String,
-    /// The authorities of client certificates beside the cluster's own, PEM.
+    /// CAs to trust for client certificates in addition to the cluster's own, in PEM format.
     pub client_authorities: Option<String>,
     /// The issuer of ServiceAccount tokens.
     pub issuer: Option<String>,
-    /// The P-256 key that signs those tokens, PEM (PKCS #8).
+    /// The P-256 key that signs ServiceAccount tokens, in PEM format (PKCS #8).
     pub token_key: Option<String>,
-    /// The first address and the prefix length of the range of Services.
+    /// The first address and the prefix length of the Service range.
     pub service_range: Option<(Ipv4Addr, u8)>,
     /// The lowest and the highest node port.
     pub node_ports: Option<(u16, u16)>,
-    /// The parts that the cluster has.
+    /// The components that the cluster runs.
     pub components: Components,
 }
 
@@ -42,7 +42,7 @@ impl std::fmt::Debug for StandIn {
 }
 
 impl StandIn {
-    /// Changes the API server's options to the suite's.
+    /// Applies the suite's settings to the API server's options.
     pub(crate) fn configure(&self, options: &mut ServerOptions) {
         let ranges = &mut options.ranges;
         (ranges.service_network, ranges.service_prefix) = self
@@ -53,7 +53,7 @@ impl StandIn {
         if let Some(issuer) = &self.issuer {
             options.issuer.clone_from(issuer);
         }
-        // Aggregated API servers learn the authorities of clients from this text.
+        // Aggregated API servers learn the client CAs from this bundle.
         options
             .ca_certificate
             .extend(self.client_authorities.as_deref());

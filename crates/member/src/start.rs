@@ -1,4 +1,4 @@
-//! The start of a cluster: from the options to members that answer.
+//! Cluster startup: from the options to members that serve requests.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -44,22 +44,22 @@ mod real_node;
 mod registration;
 mod resources;
 
-/// How long a start may take before it is given up.
+/// The default timeout for startup.
 const START_WAIT: Duration = Duration::from_secs(30);
-/// How many orders about members wait.
+/// The capacity of the queue of commands to stop and start members.
 const ORDERS_MAX: usize = 16;
-/// The most members that make sense: each write waits for more than half of them.
+/// The maximum number of members. More would not help, because each write waits for a majority.
 const MEMBERS_MAX: u64 = 7;
 /// The wall time at which virtual time begins, the same in every run: 2026-01-01T00:00:00Z.
 const VIRTUAL_START: Timestamp = Timestamp::from_secs(1_767_225_600);
 
-/// The sockets that members listen at, with their addresses.
+/// The members' listening sockets, with their addresses.
 type Listeners = BTreeMap<MemberId, (TcpListener, SocketAddr)>;
 
 /// Starts a cluster; see `ClusterBuilder::start`.
 ///
-/// Without the box, each embedding program and each test program would compile the whole start
-/// again.
+/// The future is boxed so that embedding programs and test binaries do not each compile the whole
+/// startup code again.
 pub fn start(mut options: ClusterConfig) -> BoxFuture<'static, Result<MemberSet, Error>> {
     Box::pin(async move {
         options.check_features()?;
@@ -83,7 +83,7 @@ pub fn start(mut options: ClusterConfig) -> BoxFuture<'static, Result<MemberSet,
             let first = member_file
                 .as_ref()
                 .map_or(MemberId(1), |member_file| member_file.id);
-            // A member that joined just now has its log already.
+            // A member that has just joined already has its log.
             let life = if member_file
                 .as_ref()
                 .is_some_and(|member_file| member_file.joined)
@@ -100,6 +100,8 @@ pub fn start(mut options: ClusterConfig) -> BoxFuture<'static, Result<MemberSet,
                 )?;
             }
         }
+        // The socket was bound before the member's ID was known. A member that joined has an ID
+        // other than 1.
         if let Some(member_file) = &member_file
             && let Some(listener) = listeners.remove(&MemberId(1))
         {
@@ -165,15 +167,15 @@ pub fn start(mut options: ClusterConfig) -> BoxFuture<'static, Result<MemberSet,
     })
 }
 
-/// Starts the members of a process: first their brains, and their other parts once the cluster can
-/// be used.
+/// Starts the members of a process: first their control loops, then their other parts once the
+/// cluster is usable.
 async fn start_members(
     process: Arc<Process>,
     mut listeners: Listeners,
 ) -> Result<MemberSet, Error> {
     let mut members = BTreeMap::new();
-    // After a failure the caller may try again at once, and needs the directory and the address for
-    // that.
+    // Stop everything before returning an error. The caller may retry immediately, and needs the
+    // directory and the address to be free.
     if let Err(error) = begin(&process, &mut members, &mut listeners) {
         process.shutdown.cancel();
         join_all(members.into_values().map(|member| member.stop(&process))).await;
@@ -187,7 +189,7 @@ async fn start_members(
     Ok(cluster)
 }
 
-/// Starts each member's brain. After a failure, `members` holds the running members.
+/// Starts each member's control loop. On failure, `members` holds those that are already running.
 fn begin(
     process: &Process,
     members: &mut BTreeMap<MemberId, Member>,
@@ -196,7 +198,8 @@ fn begin(
     for id in process.members() {
         let member = Member::begin(process, id, listeners.get(&id).map(|(_, address)| *address))?;
         let member = members.entry(id).or_insert(member);
-        // This member can answer nothing before it hears its remote peers.
+        // Listen now, because this member cannot make progress until it hears from its remote
+        // peers.
         if process.peers.network().is_some()
             && let Some((listener, address)) = listeners.remove(&id)
         {
@@ -215,6 +218,7 @@ async fn complete(
     let mut bootstrapped = std::pin::pin!(
         cluster.until_bootstrapped(process.settings.start_timeout.unwrap_or(START_WAIT))
     );
+    // A member that cannot reach a majority starts its node from its stored state while it waits.
     tokio::select! {
         biased;
         ended = &mut bootstrapped => ended?,
@@ -244,8 +248,8 @@ async fn complete(
     }
     fake_nodes::make(&process.settings, &cluster.server().api).await?;
     if is_worker {
-        // The host of a full member applies the Services, and their DaemonSets find this node by
-        // its labels.
+        // A full member's host applies the Services, and their DaemonSets find this node by its
+        // labels.
         return Ok(());
     }
     cluster
@@ -263,8 +267,8 @@ fn warn_of_little_memory(cluster: &MemberSet) {
     }
 }
 
-/// Waits until a restarted member of several machines has found no majority, and its stored state
-/// has its node.
+/// Completes with the member's ID if a restarted member of a multi-machine cluster finds no
+/// majority, but has its Node in its stored state.
 async fn alone(process: &Process, cluster: &MemberSet) -> Option<MemberId> {
     let id = process
         .peers
@@ -282,9 +286,11 @@ async fn alone(process: &Process, cluster: &MemberSet) -> Option<MemberId> {
     (!replica.is_current()).then_some(id)
 }
 
-/// Whether the bootstrap has created the objects that members and nodes read at their start. The
-/// cluster is then usable. The list of members is written after the first start. From then on a
-/// user may have deleted the Service of the cluster's DNS, or a default binding.
+/// Returns whether the bootstrap has created the objects that members and nodes read on startup,
+/// which makes the cluster usable.
+///
+/// The member list is written after the first start. Once it exists, the DNS Service and the
+/// default bindings are not required, because a user may have deleted them.
 pub fn is_bootstrapped(view: &View) -> bool {
     let has_service = |namespace, name| {
         view.object(&ObjectKey::new(SERVICES, namespace, name))
@@ -298,13 +304,14 @@ pub fn is_bootstrapped(view: &View) -> bool {
             .is_some()
 }
 
-/// The bootstrap creates the default bindings last, after their roles.
+/// Returns whether the default roles exist. The bootstrap creates the default bindings last, so
+/// checking a binding is enough.
 pub(crate) fn has_roles(view: &View) -> bool {
     view.object(&ObjectKey::new(CLUSTER_ROLE_BINDINGS, "", "cluster-admin"))
         .is_some()
 }
 
-/// The name of a member, which its node has, too.
+/// Returns the name of a member, which is also the name of its node.
 pub(crate) fn name_of(options: &ClusterConfig, id: MemberId) -> String {
     let name = match &options.name {
         Some(name) => name.clone(),
@@ -318,7 +325,7 @@ pub(crate) fn name_of(options: &ClusterConfig, id: MemberId) -> String {
     }
 }
 
-/// Refuses conflicting options.
+/// Rejects invalid or conflicting options.
 fn check(options: &ClusterConfig) -> Result<(), Error> {
     let invalid = |message: &str| Err(Error::new(ErrorKind::Invalid, message));
     let Ok(runtime) = Handle::try_current() else {
@@ -375,9 +382,11 @@ fn check(options: &ClusterConfig) -> Result<(), Error> {
         );
     }
     if let Some(directory) = &options.data_dir {
-        // One more member would begin with a log of its own, and the others would not know it.
+        // The member count cannot change: an extra member would start with its own log, and the
+        // others would not know about it.
         let last = (1..=MEMBERS_MAX).rfind(|id| has_log(&directory.join(format!("member-{id}"))));
-        // The number of members is odd. A missing log is reported later, with its remedy.
+        // Round up, because the member count is always odd. A missing log is reported later, with
+        // advice on how to fix it.
         let several = last.map_or(0, |id| if id.is_multiple_of(2) { id + 1 } else { id });
         let is_single = has_log(directory);
         if (is_single && members > 1) || (several > 0 && (members == 1 || several != members)) {
@@ -388,6 +397,7 @@ fn check(options: &ClusterConfig) -> Result<(), Error> {
             return Err(Error::new(ErrorKind::DataDirectory, message));
         }
     }
+    // The remaining checks apply only to virtual time.
     if options.clock == ClusterClock::System {
         return Ok(());
     }
@@ -409,8 +419,8 @@ fn check(options: &ClusterConfig) -> Result<(), Error> {
     Ok(())
 }
 
-/// Opens the sockets that were asked for: the first member's at its address, the others' at the
-/// ports behind it.
+/// Opens the requested sockets. The first member listens on the configured address, and the others
+/// on the following ports.
 async fn listen(options: &ClusterConfig) -> Result<Listeners, Error> {
     let mut listeners = BTreeMap::new();
     let Some(first) = options.listen else {
@@ -418,6 +428,7 @@ async fn listen(options: &ClusterConfig) -> Result<Listeners, Error> {
     };
     for id in 1..=options.members_or_one() {
         let mut address = first;
+        // With port 0, the operating system picks a free port for each member.
         if address.port() != 0 {
             address.set_port(
                 address
@@ -434,8 +445,8 @@ async fn listen(options: &ClusterConfig) -> Result<Listeners, Error> {
     Ok(listeners)
 }
 
-/// The member file of a member that can have remote peers: the stored one, the founder's, or a new
-/// one from joining. `None` where no member can join.
+/// Returns the member file of a member that can have remote peers. It is loaded from disk, created
+/// for a founder, or obtained by joining. Returns `None` if no other member can join.
 async fn open_member_file(
     options: &ClusterConfig,
     directory: Option<&DataDirectory>,
@@ -448,7 +459,8 @@ async fn open_member_file(
         };
         return directory.map_or(Ok(()), refuse).map(|()| None);
     };
-    // A member file without keys was asked for, and the answer did not get to the disk.
+    // Ignore a member file without keys. It is left from a join whose response never reached the
+    // disk.
     let found = MemberFile::read(directory.path())?.filter(|_| life == Life::Known);
     let mut member_file = match (found, &options.join) {
         (Some(member_file), Some(join)) if !join.is_for(directory, &member_file)? => {
@@ -474,7 +486,7 @@ async fn open_member_file(
     match member_file.listen.replace(address) {
         None => member_file.write(directory)?,
         Some(last) if last == address => {}
-        // A full disk must not stop the start.
+        // Only the address changed, so a full disk must not prevent the start.
         Some(_) => {
             if let Err(error) = member_file.write(directory) {
                 tracing::warn!(%error, "the new address is not kept, so the next start needs it again");

@@ -1,5 +1,5 @@
-//! Accepts the connections of a socket, and shares a limited number of places fairly between the
-//! clients' addresses.
+//! Accepts connections on a socket, and shares a limited number of slots fairly between client
+//! addresses.
 //!
 //! The listener never stops accepting. In the kernel's backlog, every client would wait behind the
 //! connections of one flooding address.
@@ -19,10 +19,10 @@ use tokio_util::sync::CancellationToken;
 pub use self::connection::Connection;
 use self::places::{PlaceId, Places};
 
-/// How long a socket waits for others to close their file descriptors when there is none left.
+/// How long to pause after `accept` fails, which usually means that file descriptors have run out.
 const EXHAUSTED_WAIT: Duration = Duration::from_millis(50);
-/// The most connections of a listener that wait for a place, and never more than it has places.
-/// Each holds a file descriptor.
+/// The maximum number of connections that wait for a slot, each of which holds a file descriptor. A
+/// listener with fewer slots uses that number instead.
 const WAITING_MAX: usize = 1_024;
 /// How often a listener with waiting clients looks for stalled connections.
 const STALL_CHECK: Duration = Duration::from_millis(250);
@@ -30,9 +30,9 @@ const STALL_CHECK: Duration = Duration::from_millis(250);
 /// Serves at most `most` connections at a time until the socket closes. Open connections outlive
 /// the socket.
 ///
-/// One address gets three quarters of the places. A client without a place takes one from an
-/// address that has more, or from a stalled connection, and otherwise waits. The future of a
-/// connection that loses its place is dropped, which must close it.
+/// One address can hold up to three quarters of the slots. A client without a slot takes one from
+/// an address that has more, or from a stalled connection, and otherwise waits. When a connection
+/// loses its slot, its future is dropped, which must close the connection.
 pub async fn connections<Serving>(
     listener: &TcpListener,
     most: usize,
@@ -67,6 +67,7 @@ pub async fn connections<Serving>(
             () = closed.cancelled() => return,
             Some(place) = endings.recv() => {
                 places.remove(place);
+                // The first client in the queue may be at its address's limit, so search past it.
                 let next = waiting.iter().position(|client| places.has_room(client.from.ip()));
                 if let Some(client) = next.and_then(|index| waiting.remove(index)) {
                     start(&mut places, client);
@@ -104,10 +105,10 @@ struct Client {
     from: SocketAddr,
 }
 
-/// Tells the listener that a connection's task has ended, even by a panic.
+/// Notifies the listener that a connection's task has finished, even if it panicked.
 struct Ending {
     place: PlaceId,
-    /// It holds at most one message for each task.
+    /// Each task sends at most one message, so the channel needs no limit.
     ended: mpsc::UnboundedSender<PlaceId>,
 }
 

@@ -13,15 +13,14 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, sp
 const FIRST: usize = 8 << 10;
 const MOST: usize = 64 << 10;
 
-/// How long one end of a connection that has switched protocols may go on after the other end has
-/// closed its side.
+/// How long one side of an upgraded connection may keep sending after the other side has closed.
 const HALF_WAIT: Duration = Duration::from_secs(10);
 
 /// Copies in both directions until both have ended. Each direction closes independently.
 ///
 /// # Errors
 ///
-/// The first error of either way, which ends both.
+/// Returns the first error in either direction, which stops both.
 pub async fn both_ways(
     one: impl AsyncRead + AsyncWrite,
     other: impl AsyncRead + AsyncWrite,
@@ -33,8 +32,8 @@ pub async fn both_ways(
     tokio::try_join!(there, back).map(drop)
 }
 
-/// Copies between two connections after both have switched protocols. An end that does not close
-/// after the other one did would hold the connection for ever, so it has a limited time.
+/// Copies between two upgraded connections. Once one side closes, the other has a limited time to
+/// finish, so that it cannot hold the connection forever.
 pub(crate) async fn both_upgraded(one: OnUpgrade, other: OnUpgrade) {
     let (Ok(one), Ok(other)) = (one.await, other.await) else {
         return;
@@ -68,7 +67,7 @@ pub async fn one_way(
             0 => break,
             count => count,
         };
-        // TLS gives a record at a time: those that are there go on together.
+        // TLS yields one record per read. Batch the records that are ready into a single write.
         while count < buffer.len() {
             match from.read(&mut buffer[count..]).now_or_never() {
                 Some(Ok(more @ 1..)) => count += more,
@@ -83,12 +82,12 @@ pub async fn one_way(
         to.flush().await?;
         grow(&mut buffer, 0, count, MOST);
     }
+    // Report a read error only after forwarding the bytes that came before it.
     end.transpose()?;
     to.shutdown().await
 }
 
-/// Doubles a buffer up to `most` bytes, where a read has filled all of it behind the first `head`
-/// bytes.
+/// Doubles a buffer, up to `most` bytes, if a read filled all of it after the first `head` bytes.
 pub fn grow(buffer: &mut Vec<u8>, head: usize, filled: usize, most: usize) {
     if head + filled == buffer.len() && buffer.len() < most {
         buffer.resize((2 * buffer.len()).min(most), 0);
@@ -105,7 +104,7 @@ mod tests {
 
     use super::*;
 
-    /// Gives one thing for each read, and remembers each write.
+    /// Returns one scripted result per read, and records each write.
     #[derive(Default)]
     struct Pieces {
         gives: VecDeque<io::Result<&'static str>>,

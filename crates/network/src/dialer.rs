@@ -71,8 +71,8 @@ pub(crate) use policy::{End, is_within};
 pub(crate) use requests::{Connection, Place, Taken, reach_for_request};
 pub use turns::Turns;
 
-/// How long a connection waits for new endpoints when all that are known refuse it. A pod that ends
-/// refuses before its endpoint is taken out, which takes milliseconds.
+/// How long a connection waits for new endpoints when all known ones refuse it. A terminating pod
+/// starts refusing a few milliseconds before its endpoint is removed.
 const ENDPOINTS_WAIT: Duration = Duration::from_secs(2);
 
 /// The transport protocol of a port.
@@ -84,18 +84,18 @@ pub enum Protocol {
     Udp,
 }
 
-/// How a client comes to a service, which decides which traffic policy holds for the client.
+/// How a client reaches a Service, which determines the traffic policy that applies.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Via {
-    /// By the service's own address or name, on this node: `internalTrafficPolicy`.
+    /// Through the Service's cluster IP or name, on this node. `internalTrafficPolicy` applies.
     Inside(String),
-    /// By a node port, or an address that it has outside, on this node: `externalTrafficPolicy`.
+    /// Through a node port or an external address, on this node. `externalTrafficPolicy` applies.
     Outside(String),
-    /// By the embedding program, or as a pod by an address from outside: wherever the endpoints
-    /// are.
+    /// From the embedding program, or from a pod through an external address. Endpoints on any node
+    /// qualify.
     Anyhow,
-    /// By the API server or an Ingress: wherever the endpoints are, and at the target port also of
-    /// a headless service.
+    /// Through the API server or an Ingress. Endpoints on any node qualify, and the target port is
+    /// used even for a headless Service.
     Proxy,
 }
 
@@ -105,10 +105,10 @@ pub(crate) struct ServicePort {
     pub(crate) service: ObjectKey,
     pub(crate) port: u16,
     pub(crate) protocol: Protocol,
-    /// A pod's uid or a client's address, by which a service may keep clients with a pod.
+    /// The pod's UID or the client's address, which is the key for session affinity.
     pub(crate) peer: String,
     pub(crate) via: Via,
-    /// The end that connects, as policies know it.
+    /// The client, as network policies see it.
     pub(crate) from: End,
 }
 
@@ -126,14 +126,14 @@ impl ServicePort {
     }
 }
 
-/// Whether a connection to a pod that is being deleted is opened.
+/// Whether to connect to a pod that is being deleted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
 pub enum WhileEnding {
     /// Connect while the pod listens: the client wants this very pod, or there is no other
     /// endpoint.
     Connect,
-    /// Refuse, so that the client goes to another endpoint. This begins when the pod's node knows
-    /// of the deletion, which is before the pod is asked to end.
+    /// Refuse, so that the client tries another endpoint. This starts as soon as the pod's node
+    /// sees the deletion, before the pod is asked to terminate.
     Refuse,
 }
 
@@ -142,20 +142,16 @@ pub enum WhileEnding {
 pub struct PodPort {
     /// The name of the pod's node.
     pub node: String,
-    /// The pod.
     pub pod: Uid,
-    /// The number of the port.
     pub port: u16,
-    /// The port's protocol.
     pub protocol: Protocol,
-    /// Whether the pod is connected to while it is being deleted.
     pub while_ending: WhileEnding,
-    /// The client's address, as the pod is told; a loopback address stands for the pod itself.
+    /// The client address that the pod sees. A loopback address means the pod itself.
     pub from: Option<SocketAddr>,
 }
 
 impl PodPort {
-    /// A port of this very pod, for a client whose address the pod is not told.
+    /// Targets a port of a specific pod, without revealing the client's address.
     pub(crate) fn of(node: String, pod: Uid, port: u16, protocol: Protocol) -> Self {
         Self {
             node,
@@ -167,8 +163,8 @@ impl PodPort {
         }
     }
 
-    /// The same for a client whose address the pod is told. The machine's own loopback is not the
-    /// pod's.
+    /// Sets the client address that the pod sees. The host's loopback address is dropped, because
+    /// the pod would mistake it for its own.
     pub(crate) fn from(self, from: Option<SocketAddr>) -> Self {
         Self {
             from: from.filter(|from| !from.ip().is_loopback()),
@@ -176,7 +172,7 @@ impl PodPort {
         }
     }
 
-    /// The same from inside of the pod.
+    /// Marks the connection as coming from inside the pod.
     pub(crate) fn inside(self) -> Self {
         Self {
             from: Some((Ipv4Addr::LOCALHOST, 0).into()),
@@ -190,11 +186,11 @@ impl PodPort {
 pub(crate) enum Meant {
     /// A port of a service.
     Service(ServicePort),
-    /// Just that address; and the end that connects.
+    /// A plain address, and the client that connects to it.
     Address(SocketAddr, End),
 }
 
-/// The destination of an address, for the host or one of its containers.
+/// Resolves the destination of an address that the host or one of its containers connects to.
 #[cfg_attr(
     not(target_os = "linux"),
     expect(dead_code, reason = "only the host network asks")
@@ -307,7 +303,7 @@ pub fn dial_from_pod<'a>(
     })
 }
 
-/// Whether a name or an address of a guest leads to no pod and no Service.
+/// Whether a guest's destination is outside the cluster, that is, neither a pod nor a Service.
 pub(crate) fn leaves_cluster(plane: &DataPlane, from: &Uid, host: &str) -> bool {
     match meaning(&plane.view(), from, host) {
         Name::Address(address) => !address.is_loopback() && !plane.is_in_cluster(address),
@@ -315,8 +311,8 @@ pub(crate) fn leaves_cluster(plane: &DataPlane, from: &Uid, host: &str) -> bool 
     }
 }
 
-/// A connection to a port of a service. When the endpoint ends before it begins the request,
-/// another takes over.
+/// Connects to a Service port. If the endpoint terminates before it starts on the request, another
+/// endpoint takes over.
 pub(crate) async fn dial_service(
     plane: &Arc<DataPlane>,
     to: ServicePort,
@@ -336,7 +332,7 @@ fn count(plane: &DataPlane, to: &ServicePort) -> Open {
     plane.traffic.begin(&plane.view(), &to.service, pod)
 }
 
-/// Whether a port has an endpoint that takes connections, or a connection would start one.
+/// Whether a port has an endpoint that accepts connections, or would scale up from zero for one.
 pub(crate) fn has_endpoints(plane: &DataPlane, to: &ServicePort) -> bool {
     endpoints::candidates(&plane.view(), to).is_ok() || scale_to_zero::is_scaled(plane, &to.service)
 }
@@ -356,18 +352,19 @@ async fn candidates(
             Err(Unroutable::LocalEndpoints(_)) if hold.expects_pods => {}
             Err(error) => return Err(refused(&view, to, &error)),
         }
+        // Do not keep an old view alive during the wait.
         drop(view);
         hold.wait().await?;
     }
 }
 
-/// A connection that outlives the endpoint that it has first. It calls `to` for each further
-/// endpoint.
+/// Wraps a connection so that it can fail over from its first endpoint. Calls `to` for each redial.
 fn service_stream(
     plane: &Arc<DataPlane>,
     to: impl Fn() -> ServicePort + Send + 'static,
     first: ByteStream,
 ) -> ByteStream {
+    // An open stream must not keep a stopped cluster's data plane alive.
     let plane = Arc::downgrade(plane);
     let redial = move || {
         let plane = plane.upgrade();
@@ -381,7 +378,7 @@ fn service_stream(
     Box::pin(ServiceStream::new(first, Box::new(redial)))
 }
 
-/// A connection to a port of a pod, wherever its node is.
+/// Connects to a pod's port, on this member or another.
 pub(crate) async fn dial_pod(plane: &DataPlane, to: &PodPort) -> Result<ByteStream, OpenError> {
     match dial_pod_here(plane, to).await {
         Err(error) if plane.pods.runtime(&to.node).is_none() => match plane.pods.dial(to) {
@@ -392,17 +389,17 @@ pub(crate) async fn dial_pod(plane: &DataPlane, to: &PodPort) -> Result<ByteStre
     }
 }
 
-/// A connection to a port of a pod of this process.
+/// Connects to a port of a pod that runs in this process.
 ///
 /// # Errors
 ///
-/// When the pod's node is not of this process, or the pod refuses the connection.
+/// Fails if the pod's node is not in this process, or if the pod refuses the connection.
 pub async fn dial_pod_here(plane: &DataPlane, to: &PodPort) -> Result<ByteStream, OpenError> {
     let (runtime, spec) = runtime_of(plane, to)?;
     runtime.open(spec).await
 }
 
-/// The runtime that has a pod of this process, and the port as it knows it.
+/// Returns the runtime of a local pod, and the port in that runtime's terms.
 fn runtime_of(
     plane: &DataPlane,
     to: &PodPort,
@@ -419,8 +416,8 @@ fn runtime_of(
         .pods
         .runtime(&node)
         .ok_or_else(|| no_runtime(&plane.view(), &node))?;
-    // The node's agent never has a newer view than this one. So an admitted connection precedes the
-    // request to stop the pod.
+    // The node agent's view is never newer than this one, so a connection that is admitted here
+    // precedes the request to stop the pod.
     if while_ending == WhileEnding::Refuse && is_ending(&plane.view(), &pod) {
         return Err(OpenError::refused(format!(
             "pod {pod} port {port}: connect: connection refused: the pod is ending"
@@ -455,11 +452,11 @@ pub fn is_ending(view: &View, pod: &Uid) -> bool {
         .is_some_and(|pod| pod.metadata().deletion_timestamp.is_some())
 }
 
-/// An endpoint that was found.
+/// The result of reaching an endpoint.
 enum Reached<T> {
     /// The `take` callback accepted the endpoint.
     Taken(T),
-    /// A stream to it was opened.
+    /// A stream to the endpoint was opened.
     Open(ByteStream),
 }
 
@@ -470,8 +467,8 @@ async fn connect(plane: &Arc<DataPlane>, to: &ServicePort) -> Result<ByteStream,
     }
 }
 
-/// Tries the endpoints in turn; when all refuse, those that come next. One that is not taken is
-/// opened.
+/// Tries each endpoint in turn, and waits for new ones if all refuse. Opens a stream to an endpoint
+/// unless `take` accepts it.
 async fn reach<T>(
     plane: &Arc<DataPlane>,
     to: &ServicePort,
@@ -497,7 +494,7 @@ async fn reach<T>(
     }
 }
 
-/// A connection to a Service that the member serves itself; `None` for any other.
+/// Connects to a Service that the member itself serves. Returns `None` for any other Service.
 async fn builtin_service(
     plane: &Arc<DataPlane>,
     to: &ServicePort,
@@ -521,9 +518,10 @@ struct Attempts<'a> {
     deadline: Instant,
     untried: std::vec::IntoIter<Endpoint>,
     affinity: Option<Duration>,
-    /// The last change before these endpoints were read; `None` before the first reading.
+    /// The revision of the last change when the endpoints were read, or `None` before the first
+    /// read.
     seen: Option<Revision>,
-    /// Whether policies forbid each of these endpoints so far.
+    /// Whether network policies have denied every one of these endpoints so far.
     is_denied: bool,
     /// Why the last attempt failed.
     last: OpenError,
@@ -544,7 +542,8 @@ impl<'a> Attempts<'a> {
         }
     }
 
-    /// The next endpoint that policies allow. After the last one it waits for new ones.
+    /// Returns the next endpoint that network policies allow. Waits for new endpoints after the
+    /// last one.
     async fn next(&mut self) -> Result<Endpoint, OpenError> {
         let plane = self.plane;
         let to = self.to;
@@ -560,6 +559,7 @@ impl<'a> Attempts<'a> {
             }
             match self.seen {
                 None => {}
+                // A denial by policy is not a transient failure, so there is nothing to wait for.
                 Some(_) if self.is_denied => return Err(self.last.clone()),
                 Some(_) if self.hold.expects_pods => self.hold.wait().await?,
                 Some(seen) => {
@@ -579,8 +579,8 @@ impl<'a> Attempts<'a> {
             self.seen = Some(seen);
             self.is_denied = true;
             let mut order = plane.turns.order(to, candidates, Instant::now());
-            // A machine that does not answer costs a client seconds: it comes last, for as long as
-            // its pods count as ready.
+            // An unresponsive machine costs the client seconds, and its pods still count as ready
+            // for a while. Try it last.
             order.sort_by_cached_key(|one| {
                 one.pod
                     .as_ref()
@@ -622,7 +622,7 @@ async fn open(plane: &DataPlane, from: &End, endpoint: &Endpoint) -> Result<Byte
     }
 }
 
-/// Whether a member runs a node, so that its pods are reached by their uids.
+/// Whether a member runs this node, in which case its pods are addressed by UID.
 fn is_of_member(plane: &DataPlane, node: &str) -> bool {
     plane.pods.runtime(node).is_some() || plane.pods.is_elsewhere(node)
 }
@@ -645,7 +645,7 @@ fn permit_endpoint(
     to: &Endpoint,
     protocol: Protocol,
 ) -> Result<(), OpenError> {
-    // A slice that is written by hand may name a pod of another cluster.
+    // A hand-written EndpointSlice may name a pod of another cluster.
     let own_pod = to
         .pod
         .as_ref()
@@ -654,7 +654,7 @@ fn permit_endpoint(
     permit(plane, from, &end, to.port, protocol)
 }
 
-/// The end that has an address: a pod, a node, or an address outside.
+/// Classifies an address as a pod, a node or an external address.
 pub(crate) fn end_at(plane: &DataPlane, view: &View, address: IpAddr) -> End {
     if let Some((_, pod)) = plane
         .pods
@@ -681,7 +681,7 @@ fn source(plane: &DataPlane, end: &End) -> Option<SocketAddr> {
     Some(SocketAddr::new(address, 0))
 }
 
-/// The address of a pod. A pod that connects as soon as it starts does so before its status says
+/// Returns a pod's IP address. A pod may connect right after it starts, before its status reports
 /// the address.
 fn own_address(plane: &DataPlane, view: &View, pod: &Uid) -> Option<IpAddr> {
     let told = view
@@ -690,7 +690,7 @@ fn own_address(plane: &DataPlane, view: &View, pod: &Uid) -> Option<IpAddr> {
     told.or_else(|| plane.pods.address_of(pod))
 }
 
-/// The Service of the API server leads to its socket.
+/// Connects to the API server, which backs the `kubernetes` Service.
 async fn api_server(plane: &DataPlane) -> Result<ByteStream, OpenError> {
     if let Some(dialing) = plane.pods.dial_api_server() {
         return dialing.await;
@@ -742,14 +742,15 @@ async fn dial_address(
     } else {
         "udp"
     };
+    // An unassigned address in the cluster's ranges must not be dialed on the host's network.
     if plane.is_in_cluster(address.ip()) {
         return Err(OpenError::unreachable(format!(
             "dial {network} {address}: connect: no route to host"
         )));
     }
     permit(plane, from, &End::Address(address.ip()), port, protocol)?;
-    // Tenants also choose the addresses of an Ingress and of the API server's proxy, with an
-    // EndpointSlice.
+    // Through an EndpointSlice, tenants also control which addresses an Ingress and the API
+    // server's proxy connect to.
     if is_restricted(address.ip()) {
         return Err(OpenError::unreachable(format!(
             "dial {network} {address}: connect: no route to host: {RESTRICTED}"
@@ -776,7 +777,7 @@ async fn tcp(address: SocketAddr) -> Result<ByteStream, OpenError> {
     Ok(Box::pin(stream.compat()))
 }
 
-/// A service that leads nowhere refuses, as kube-proxy does for it.
+/// Builds the error for a Service without endpoints: connection refused, as with kube-proxy.
 fn refused(view: &View, to: &ServicePort, why: &Unroutable) -> OpenError {
     if to.port == endpoints::ANY_PORT {
         return OpenError::other(why.to_string());
@@ -816,7 +817,7 @@ fn node_of(view: &View, pod: &Uid) -> String {
         .unwrap_or_default()
 }
 
-/// The fields to read of a Node.
+/// The part of a Node that holds its pod CIDR.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 struct RangeOfNode {
@@ -830,8 +831,8 @@ struct RangeSpec {
     pod_cidr: String,
 }
 
-/// The node and uid of the pod that has an address, which is in its node's range. A pod with the
-/// host's network has no address of its own.
+/// Returns the node and UID of the pod with this address. The address must be in the node's pod
+/// CIDR, because a host-network pod has no address of its own.
 fn pod_with(view: &View, address: IpAddr) -> Option<(String, Uid)> {
     let is_own = |pod: &&Arc<Object>| {
         let node = ObjectKey::new(NODES, "", pod.attribute("spec.nodeName"));

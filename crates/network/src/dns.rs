@@ -1,8 +1,8 @@
-//! The cluster's DNS: names of the cluster's domain are answered out of the view, others by the
-//! machine's resolvers.
+//! The cluster's DNS. Names in the cluster's domain are answered from the view, and all others by
+//! the host's resolvers.
 //!
-//! Every node answers for itself: its Wasm pods ask in the process, others over UDP and TCP.
-//! Answers come from the same code.
+//! Every node runs its own DNS. Wasm pods query it in-process and other pods over UDP and TCP, but
+//! the same code answers both.
 
 use std::net::IpAddr;
 

@@ -1,7 +1,7 @@
 //! The API server as a client of the servers that extend it: webhooks and aggregated API servers.
 //!
-//! It speaks HTTP/1.1 over TLS, through the Dialer. It follows no redirection and reads no review:
-//! the caller judges the answer.
+//! The client speaks HTTP/1.1 over TLS, through the Dialer. It does not follow redirects, and
+//! leaves it to the caller to interpret a response.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -31,26 +31,25 @@ use crate::dialer::{self, ServicePort};
 use crate::scale_to_zero::is_scaled;
 use crate::tunnel::{StreamPermit, proxy};
 
-/// How many connections wait for their next call.
+/// The maximum number of idle connections in the pool.
 const IDLE_MAX: usize = 64;
-/// For how long a connection takes new calls.
+/// How long after it was opened a connection may be reused.
 const REUSE_FOR: Duration = Duration::from_mins(1);
-/// When a connection is closed. A call that began in time has ended by then: its timeout is 30
-/// seconds at most.
+/// The lifetime of a connection. The last call on it has finished by then, because a call's timeout
+/// is at most 30 seconds.
 const CLOSE_AFTER: Duration = Duration::from_secs(95);
-/// How long an aggregated API server may take to begin its answer: Kubernetes' timeout of requests.
+/// How long an aggregated API server may take to start its response. This is Kubernetes' request
+/// timeout.
 const ANSWER_WAIT: Duration = Duration::from_mins(1);
 
 /// A server, and how both sides authenticate.
 #[derive(Clone, Debug)]
 pub struct Server {
-    /// Where it is.
     pub endpoint: Endpoint,
-    /// The authorities that vouch for it, in PEM; empty for those of the machine. `None` accepts
-    /// any certificate.
+    /// The CAs to trust, in PEM. An empty bundle means the host's CAs, and `None` accepts any
+    /// certificate.
     pub ca_bundle: Option<Bytes>,
-    /// The certificate that the client shows: that of the front proxy, for aggregated API servers
-    /// only.
+    /// The front proxy's client certificate, which is only presented to aggregated API servers.
     pub identity: Option<Arc<CertifiedKey>>,
 }
 
@@ -62,8 +61,8 @@ impl Server {
             && identity(self) == identity(other)
     }
 
-    /// Whether a webhook is called without TLS: a `wasi:http` component cannot speak it. Both sides
-    /// must ask for that, the configuration by naming no authority and the Service's port by
+    /// Whether to call a webhook without TLS, which a `wasi:http` component cannot serve. Both
+    /// sides must opt in: the configuration has no CA bundle, and the Service port has
     /// `appProtocol: http`.
     fn is_plain(&self, view: &View) -> bool {
         let Endpoint::Service {
@@ -99,8 +98,8 @@ struct Connection {
     routes: Vec<Revision>,
 }
 
-/// The revisions of a Service and its slices. When they change, a connection may lead to a pod that
-/// is no endpoint any more.
+/// Returns the revisions of a Service and its EndpointSlices. Once they change, a pooled connection
+/// may lead to a pod that is no longer an endpoint.
 fn routes(view: &View, endpoint: &Endpoint) -> Vec<Revision> {
     let Endpoint::Service {
         namespace, name, ..
@@ -117,7 +116,7 @@ fn routes(view: &View, endpoint: &Endpoint) -> Vec<Revision> {
         .collect()
 }
 
-/// Whether a kept connection would keep an idle Deployment running.
+/// Whether a pooled connection would keep an idle Deployment from scaling to zero.
 fn scales_to_zero(plane: &DataPlane, endpoint: &Endpoint) -> bool {
     let Endpoint::Service {
         namespace, name, ..
@@ -128,19 +127,19 @@ fn scales_to_zero(plane: &DataPlane, endpoint: &Endpoint) -> bool {
     is_scaled(plane, &ObjectKey::new(SERVICES, namespace, name))
 }
 
-/// The client of one member. It keeps connections for the next call.
+/// A member's client, with its connection pool.
 #[derive(Debug, Default)]
 pub struct Client {
     idle: Mutex<Vec<Connection>>,
 }
 
 impl Client {
-    /// Sends a request and reads the whole answer. The caller bounds the time, to 30 seconds at
-    /// most.
+    /// Sends a request and reads the whole response. The caller must apply a timeout of at most 30
+    /// seconds.
     ///
     /// # Errors
     ///
-    /// Why no answer came, or that its body has more than `bytes_max` bytes.
+    /// Fails if there is no response, or if its body is larger than `bytes_max`.
     pub fn fetch<'a>(
         &'a self,
         plane: &'a Arc<DataPlane>,
@@ -196,13 +195,12 @@ impl Client {
         })
     }
 
-    /// Passes a client's request on to an aggregated API server as `user`, and streams the answer
-    /// back.
+    /// Proxies a request to an aggregated API server as `user`, and streams the response back.
     ///
     /// # Errors
     ///
-    /// 503 when the server cannot be reached, 502 when it redirects: the client would take its
-    /// credentials elsewhere.
+    /// Returns 503 if the server is unreachable. Returns 502 if it redirects, because the client
+    /// would send its credentials to the new location.
     pub fn pass_on<'a>(
         &'a self,
         plane: &'a Arc<DataPlane>,
@@ -350,11 +348,12 @@ async fn dial(plane: &Arc<DataPlane>, endpoint: &Endpoint) -> Result<ByteStream,
         .map_err(|error| error.message)
 }
 
-/// Names the user in the headers that the ConfigMap `extension-apiserver-authentication` names.
+/// Adds the user's identity in the headers that the `extension-apiserver-authentication` ConfigMap
+/// lists.
 ///
 /// # Errors
 ///
-/// When a text has a control character, or there are too many of them.
+/// Fails if a value contains a control character, or if there are too many headers.
 pub fn name_user(headers: &mut HeaderMap, user: &UserInfo) -> Result<(), http::Error> {
     let mut add = |name: &str, value: &String| {
         headers.try_append(
@@ -371,6 +370,7 @@ pub fn name_user(headers: &mut HeaderMap, user: &UserInfo) -> Result<(), http::E
         .iter()
         .try_for_each(|group| add("x-remote-group", group))?;
     for (key, values) in &user.extra {
+        // Header names are case-insensitive and allow few characters, so percent-encode the key.
         let escaped = key.bytes().map(|byte| match byte {
             b'a'..=b'z' | b'0'..=b'9' | b'-' | b'.' | b'_' => char::from(byte).to_string(),
             other => percent_encoding::percent_encode_byte(other).to_owned(),

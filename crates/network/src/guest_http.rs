@@ -1,8 +1,8 @@
 //! Connections for the `wasi:http` requests of guests. The node speaks TLS for them, and always
 //! verifies the server.
 //!
-//! Each connection reads the pod's authorities and client certificate from the view, so a renewed
-//! Secret needs no restart.
+//! Each connection reads the pod's CAs and client certificate from the view, so a renewed Secret
+//! needs no restart.
 
 use std::sync::Arc;
 
@@ -19,7 +19,7 @@ use tokio_util::compat::{FuturesAsyncReadCompatExt as _, TokioAsyncReadCompatExt
 use crate::dialer::{End, OutsideError};
 use crate::{DataPlane, dialer, secrets};
 
-/// The ConfigMap of each namespace that has the cluster's authority.
+/// The ConfigMap that holds the cluster's CA in every namespace.
 const CLUSTER_AUTHORITY: &str = "kube-root-ca.crt";
 
 /// Opens a connection for a guest's requests. With TLS, it offers HTTP/2 and HTTP/1.1. The member's
@@ -58,8 +58,8 @@ pub fn connect<'a>(
     })
 }
 
-/// Opens a connection for another protocol than HTTP, with the same policies and the same TLS
-/// settings, but no proxy.
+/// Opens a connection for a protocol other than HTTP, with the same policies and TLS settings but
+/// no proxy.
 ///
 /// # Errors
 ///
@@ -100,7 +100,7 @@ async fn dial(
     dialer::dial_outside(plane, &End::Pod(from.clone()), &host, to.port, scheme)
         .await
         .map_err(|error| match error {
-            // The guest knows of no proxy, so its log must explain the failure.
+            // The guest is unaware of the proxy, so its log must explain the failure.
             OutsideError::Connect(ConnectError::Proxy(why)) => {
                 HttpConnectError::Configuration(why.to_string())
             }
@@ -148,7 +148,8 @@ fn config(view: &View, pod: &Uid) -> Result<TlsClient, String> {
         )
     };
     let mut trusted = vec![Authorities::of_machine()];
-    // A controller publishes it with the namespace, and restores it after an edit.
+    // Errors are ignored: a controller creates this ConfigMap with the namespace, and restores it
+    // after an edit.
     trusted.extend(read(&ObjectKey::new(CONFIG_MAPS, namespace, CLUSTER_AUTHORITY)).ok());
     for key in authorities(namespace, annotation(AUTHORITIES).unwrap_or_default())? {
         trusted.push(read(&key).map_err(|why| at(AUTHORITIES, &key, why))?);

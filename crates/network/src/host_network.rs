@@ -1,11 +1,13 @@
 //! Routes the host and its containers to Services and remote pods, if this process may change the
 //! host's network.
 //!
-//! One nftables table redirects traffic for the cluster to sockets of this process, which asks the
-//! Dialer; two routes lead the ranges here. Both are ours alone, are put back when another program
-//! removes them, and go with the process. One process a host (a network namespace) has them; others
-//! say so in a condition of their node, and all else works. The process itself needs no privilege:
-//! where it has none, a helper changes the network for it ([`Privileged`]).
+//! An nftables table redirects cluster traffic to sockets of this process, which passes it to the
+//! Dialer. Two routes direct the pod and Service ranges to this host. Coracle owns the table and
+//! the routes, restores them if another program removes them, and deletes them on exit.
+//!
+//! Only one process per network namespace can do this. Any other reports a node condition and
+//! otherwise works normally. The process itself needs no privileges, because a helper can change
+//! the network on its behalf ([`Privileged`]).
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -50,10 +52,10 @@ pub use source::SourceNat;
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// The delay before the next attempt to take the host's network.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
-/// The name of the lock: an abstract socket, which the kernel gives to one process of a network
-/// namespace and takes back when it ends.
+/// The name of the abstract socket that serves as a lock. Only one process per network namespace
+/// can bind it, and the kernel releases it when that process exits.
 const LOCK: &[u8] = b"coracle-host-network";
-/// How many UDP ports of services have a socket; more share one.
+/// The maximum number of UDP Service ports with a dedicated socket. The rest share one.
 const KNOWN_MAX: usize = 1024;
 /// The type of the node's condition.
 const CONDITION: &str = "coracle.dev/HostNetwork";
@@ -61,7 +63,7 @@ const CONDITION: &str = "coracle.dev/HostNetwork";
 /// The status, reason and message of the node's condition.
 type Condition = (bool, &'static str, String);
 
-/// Why the host's network cannot be had; a reason and a sentence of the condition.
+/// Why the host's network is unavailable, as the reason and message of the node condition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Refusal(&'static str, String);
 
@@ -105,9 +107,9 @@ struct HostNetwork {
     plane: Arc<DataPlane>,
     /// The process or helper that changes the network.
     privileged: Arc<Privileged>,
-    /// Where datagrams for addresses with a port of their own come in.
+    /// The local ports that receive datagrams for destinations with a dedicated socket.
     known: Known,
-    /// The condition that was told last.
+    /// The condition that was last written to the node.
     told: Option<Condition>,
     unenforced: Unenforced,
 }
@@ -118,6 +120,8 @@ impl HostNetwork {
         let privileged = Arc::clone(&self.privileged);
         let mut conditions = privileged.condition.subscribe();
         conditions.mark_changed();
+        // Only one member of this process manages the network. While the others wait for their
+        // turn, they copy its condition to their own nodes.
         let _holder = loop {
             tokio::select! {
                 biased;
@@ -152,10 +156,10 @@ impl HostNetwork {
         }
     }
 
-    /// Has the network until the member stops (`Ok`) or it cannot be had.
+    /// Acquires and manages the host's network. Returns `Ok` when the member stops.
     async fn try_hold(&mut self) -> Result<(), Refusal> {
-        // No helper is started in vain, and a process without a working helper does not hold the
-        // lock.
+        // Test the lock first, to avoid starting a helper for nothing. Then release it, so that a
+        // process without a working helper does not hold it.
         drop(acquire()?);
         let ready = tokio::select! {
             ready = self.privileged.ready() => ready,
@@ -165,13 +169,14 @@ impl HostNetwork {
         let _lock = acquire()?;
         let held = self.hold().await;
         if held.is_ok() {
-            // Otherwise the helper is of use at the next try, or ends by itself.
+            // After a failure, the helper is kept for the next attempt, or exits by itself.
             self.privileged.rest().await;
         }
         held
     }
 
-    /// Has the network until the member stops (`Ok`) or it cannot be kept.
+    /// Serves redirected traffic, and removes the rules and routes afterward. Returns `Ok` when the
+    /// member stops.
     async fn hold(&mut self) -> Result<(), Refusal> {
         let failed = |error: io::Error| Refusal("RulesFailed", error.to_string());
         let sockets = Sockets::open().map_err(failed)?;
@@ -199,7 +204,8 @@ impl HostNetwork {
         kept
     }
 
-    /// Puts rules and routes there, and back when they are gone or the nodes change.
+    /// Installs the rules and routes, and reapplies them when they disappear or the cluster
+    /// changes.
     async fn keep(
         &mut self,
         ports: [u16; 3],
@@ -230,6 +236,8 @@ impl HostNetwork {
                 );
                 return Err(Refusal("RangeInUse", message));
             }
+            // Comparing with the listing taken after the last apply detects changes by other
+            // programs.
             let is_there = match &applied {
                 Some((was, listed)) if *was == plan => self
                     .privileged
@@ -278,6 +286,8 @@ impl HostNetwork {
                 }
                 check = Instant::now() + CHECK_INTERVAL;
             }
+            // Services still work without the packet queue, so its failure only adds to the
+            // message.
             let lack = queues
                 .as_ref()
                 .err()
@@ -360,7 +370,7 @@ impl HostNetwork {
     }
 }
 
-/// The lock, which is had as long as the socket is there.
+/// Takes the lock, which is held until the socket is dropped.
 fn lock() -> io::Result<UnixListener> {
     UnixListener::bind_addr(&UnixAddress::from_abstract_name(LOCK)?)
 }
@@ -388,8 +398,8 @@ fn changes(view: &View) -> ([Revision; 2], [Revision; 3]) {
     )
 }
 
-/// The fields that place a node's containers. Whole nodes of a large cluster would flush the cache
-/// of typed values.
+/// The Node fields that locate its containers. Decoding whole Nodes in a large cluster would flush
+/// the cache of typed values.
 const PLACE: Fields = Fields::Only(&[
     ("spec", Fields::Only(&[("podCIDR", Fields::All)])),
     (
@@ -422,8 +432,8 @@ fn plan(plane: &DataPlane, view: &View, [tcp, udp, closed]: [u16; 3], known: &Kn
     }
 }
 
-/// The addresses and UDP ports of services, and port 53 of the host among its containers; the first
-/// [`KNOWN_MAX`] of them.
+/// Returns up to [`KNOWN_MAX`] UDP destinations that get a dedicated socket: Service ports, and
+/// port 53 on each bridge's gateway.
 fn datagrams(plane: &DataPlane, view: &View) -> BTreeSet<(Ipv4Addr, u16)> {
     let mut all: BTreeSet<(Ipv4Addr, u16)> = bridges(view, &plane.node)
         .into_iter()
@@ -455,8 +465,8 @@ fn datagrams(plane: &DataPlane, view: &View) -> BTreeSet<(Ipv4Addr, u16)> {
     all.into_iter().take(KNOWN_MAX).collect()
 }
 
-/// The ranges of the containers of all nodes on this host: those that booted with it and have its
-/// address.
+/// Returns the container ranges of all nodes on this host, which are those with the same boot ID
+/// and internal IP.
 fn bridges(view: &View, own: &str) -> Vec<Range> {
     let host = |node: &Value| {
         let boot = node["status"]["nodeInfo"]["bootID"]
@@ -479,6 +489,7 @@ fn bridges(view: &View, own: &str) -> Vec<Range> {
         .filter_map(|(_, node)| Range::parse(node["spec"]["podCIDR"].as_str()?))
         .map(Range::lower_half)
         .collect();
+    // Plans are compared for equality, so the order must be stable.
     bridges.sort_unstable();
     bridges
 }
@@ -489,8 +500,8 @@ fn own_bridge(view: &View, node: &str) -> Option<Range> {
     Range::parse(node["spec"]["podCIDR"].as_str()?).map(Range::lower_half)
 }
 
-/// The external addresses of services with their TCP ports. Addresses of load balancers are the
-/// nodes' own, where ports are opened.
+/// Returns the external IPs of Services with their TCP ports. Load balancer addresses need no
+/// rules: they are node addresses with real listeners.
 fn external(plane: &DataPlane, view: &View) -> Vec<(Ipv4Addr, u16)> {
     let mut all: Vec<_> =
         view.list(&SERVICES, None)

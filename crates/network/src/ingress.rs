@@ -1,5 +1,5 @@
-//! Ingresses: requests from outside go to Services by their host and path. The sockets are opened
-//! when the first Ingress of a class of ours is there, on every node.
+//! The Ingress controller, which routes external requests to Services by host and path. Each node
+//! opens its listeners once an Ingress of a Coracle class exists.
 //!
 //! The leader writes the status of Ingresses, and reports their faults in Events.
 
@@ -41,9 +41,9 @@ use pool::Pool;
 use proxy::Proxy;
 use routes::{Fault, Routes};
 
-/// The name that events come from.
+/// The component that reports the Events.
 const COMPONENT: &str = "ingress-controller";
-/// When a socket that could not be had is tried again.
+/// The delay before retrying a failed bind.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 
 /// The listening addresses of Ingresses. A protocol without an address is not served.
@@ -58,9 +58,9 @@ pub struct IngressOptions {
 /// The TLS settings besides the certificates in Secrets.
 #[derive(Debug)]
 pub struct IngressTls {
-    /// The ciphers.
+    /// The cryptography provider.
     pub provider: Arc<CryptoProvider>,
-    /// For hosts without a certificate.
+    /// The fallback for hosts without a certificate.
     pub default: CertifiedKey,
 }
 
@@ -82,7 +82,7 @@ impl Shared {
     }
 }
 
-/// Serves Ingresses until the member stops; the sockets are opened when there are any.
+/// Serves Ingresses until the member stops. The listeners are open only while Ingresses exist.
 ///
 /// # Errors
 ///
@@ -129,11 +129,11 @@ struct Ingresses {
     acceptor: TlsAcceptor,
     options: IngressOptions,
     opens: Opens,
-    /// The sockets, by whether they speak TLS; `None` while one cannot be had.
+    /// The listeners, keyed by whether they use TLS. `None` marks a failed bind.
     open: BTreeMap<bool, Option<DropGuard>>,
     /// The faults already reported.
     told: BTreeSet<Fault>,
-    /// The Secrets that hold no certificate, and why.
+    /// The Secrets without a usable certificate, and the reasons.
     unreadable: BTreeMap<ObjectKey, String>,
     reporter: Reporter,
 }
@@ -165,7 +165,7 @@ impl Ingresses {
         let named: BTreeSet<&ObjectKey> = routes.secrets.values().collect();
         self.unreadable.retain(|secret, _| named.contains(secret));
         for secret in routes.secrets.values().collect::<BTreeSet<_>>() {
-            // It may have been mended.
+            // The error no longer applies once the Secret is deleted.
             if view.object(secret).is_none() {
                 self.unreadable.remove(secret);
             }
@@ -235,6 +235,7 @@ impl Ingresses {
                     Some(closed.drop_guard())
                 }
                 Err(error) => {
+                    // Report only the first failure, not every retry.
                     if is_new {
                         tracing::warn!(%address, %error, "Ingresses are not served here");
                         if is_leader {
@@ -273,7 +274,7 @@ impl Ingresses {
         }
     }
 
-    /// Says in an Ingress's status where it is served: at every node that is Ready.
+    /// Writes the addresses at which an Ingress is served to its status.
     async fn write_status(&self, view: &View, key: &ObjectKey, ingress: &[Value]) {
         let Some(object) = view.object(key) else {
             return;
@@ -304,8 +305,8 @@ impl Ingresses {
     }
 }
 
-/// The addresses of the nodes that are Ready, those outside where any has one. A worker serves no
-/// Ingress.
+/// Returns the external IPs of the Ready nodes, or their internal IPs if none has one. Workers are
+/// excluded, because they do not serve Ingresses.
 fn addresses(view: &View) -> Vec<Value> {
     let nodes: Vec<Value> = view
         .list(&NODES, None)

@@ -1,13 +1,13 @@
-//! The data plane of a member: every way to a pod, a Service or an Ingress.
+//! A member's data plane: every route to a pod, a Service or an Ingress.
 //!
 //! The [`dialer`] finds the endpoint behind a name or an address and opens the connection. Machine
 //! ports ([`services`]), Ingresses (`ingress`), the cluster's DNS ([`dns`]), the host's network
 //! (`host_network`) and clients of the API server ([`tunnel`]) use it. All of them work over one
 //! [`DataPlane`].
 //!
-//! This crate reads the state in views and writes only status and Events, through the API. It does
-//! not know consensus, the API server's handlers or how members talk to each other: the driver
-//! gives it [`Pods`] and [`Api`].
+//! This crate reads cluster state from views, and writes only status and Events, through the API.
+//! It knows nothing about consensus, the API server's handlers or the peer transport. The driver
+//! provides those through [`Pods`] and [`Api`].
 //!
 //! The parts that serve clients outside the process need the feature `daemon`: the ports of
 //! Services, Ingresses, the DNS server and the host's network.

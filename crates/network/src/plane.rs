@@ -19,23 +19,23 @@ use crate::dialer::{Addresses, PodPort, Turns};
 use crate::scale_to_zero::Scaler;
 use crate::traffic::Traffic;
 
-/// The data plane of one member. The driver makes one for each member.
+/// A member's data plane, created by the driver.
 #[derive(Debug)]
 pub struct DataPlane {
     /// The name of the member's node, whether or not the node runs pods.
     pub node: String,
-    /// The state, as the member has applied it.
+    /// The cluster state that the member has applied.
     pub views: watch::Receiver<View>,
-    /// Whether the member leads.
+    /// Whether the member is the leader.
     pub leads: watch::Receiver<bool>,
-    /// The addresses of pods.
+    /// The pod CIDR.
     pub pod_range: Range,
-    /// The addresses of Services.
+    /// The Service CIDR.
     pub service_range: Range,
-    /// Where the API server listens, for clients of the Service `default/kubernetes`; `None` where
-    /// it has no socket.
+    /// The API server's address, for clients of the `default/kubernetes` Service. `None` if it has
+    /// no listener.
     pub api_address: Option<SocketAddr>,
-    /// The ways to pods.
+    /// Access to local and remote pods.
     pub pods: Arc<dyn Pods>,
     /// The API server of the member.
     pub api: Arc<dyn Api>,
@@ -50,7 +50,7 @@ pub struct DataPlane {
     /// The resolvers for names outside the cluster.
     #[cfg(feature = "daemon")]
     pub upstream: crate::dns::Upstream,
-    /// Cancelled when the member stops: everything that is served here ends.
+    /// Canceled when the member stops, which shuts down everything that the data plane serves.
     pub shutdown: CancellationToken,
 }
 
@@ -60,8 +60,7 @@ impl DataPlane {
         self.views.borrow().clone()
     }
 
-    /// Whether an address belongs to the pods or Services, so that it must not be looked for
-    /// outside.
+    /// Whether an address is in the pod or Service CIDR, and so must never be dialed externally.
     pub(crate) fn is_in_cluster(&self, address: IpAddr) -> bool {
         self.pod_range.contains(address) || self.service_range.contains(address)
     }
@@ -72,29 +71,30 @@ pub trait Pods: Debug + Send + Sync {
     /// The runtime of a node of this process.
     fn runtime(&self, node: &str) -> Option<Arc<dyn Runtime>>;
 
-    /// The node and the uid of the pod of this process that has an address.
+    /// Returns the node and UID of the local pod with this address.
     fn pod_at(&self, address: IpAddr) -> Option<(String, Uid)>;
 
-    /// The address of a pod of this process, which the pod's status has only later.
+    /// Returns a local pod's address, which is known before the pod's status reports it.
     fn address_of(&self, pod: &Uid) -> Option<IpAddr>;
 
     /// Whether a node belongs to a member on another machine.
     fn is_elsewhere(&self, node: &str) -> bool;
 
-    /// Whether a node belongs to a member on another machine that does not answer at the moment.
+    /// Whether a node belongs to a remote member that is currently unresponsive.
     fn is_silent(&self, node: &str) -> bool;
 
-    /// Opens a connection to a port of a pod on another machine; `None` where the pod's node
-    /// belongs to no other member.
+    /// Connects to a pod on another machine. Returns `None` unless the pod's node belongs to
+    /// another member.
     fn dial(&self, to: &PodPort) -> Option<Connecting>;
 
-    /// A connection to the API server of another member. `None`: this member serves the API itself.
+    /// Connects to another member's API server. Returns `None` if this member serves the API
+    /// itself.
     fn dial_api_server(&self) -> Option<Connecting> {
         None
     }
 
-    /// Sends an encoded call to the member of a node on another machine, once. `None` where the
-    /// node belongs to no other member.
+    /// Sends an encoded call to the member that runs a remote node, without retries. Returns `None`
+    /// unless the node belongs to another member.
     fn call(
         &self,
         node: &str,
@@ -105,7 +105,7 @@ pub trait Pods: Debug + Send + Sync {
     }
 }
 
-/// Why another member has not answered a call. Each text names the cause.
+/// Why a call to another member got no response. Each variant holds an error message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Unanswered {
     /// The call has not left this member.
@@ -119,26 +119,25 @@ pub type Responding = Pin<Box<dyn Future<Output = Response> + Send>>;
 
 /// The API server of a member, and the services that its clients need.
 pub trait Api: Debug + Send + Sync {
-    /// The time of the cluster.
+    /// Returns the cluster's current time.
     fn now(&self) -> Now;
 
-    /// A generator for one task.
+    /// Returns a random number generator for one task.
     fn fork_rng(&self) -> Rng;
 
     /// The addresses at which the members listen, as far as this member knows them.
     fn member_addresses(&self) -> Vec<SocketAddr>;
 
-    /// Answers a request of the user that the request names. It must be one that ends in a whole
-    /// response.
+    /// Handles a request as the user that it names. The request must not have a streaming response.
     fn respond(&self, request: Request) -> Responding;
 }
 
-/// Which member serves ports of the machine, where several members of one process would want the
-/// same ports.
+/// Decides which member listens on the host's ports when several members in one process would
+/// compete for them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Opens {
     /// This member, always.
     Always,
-    /// This member while it leads.
+    /// This member, while it is the leader.
     WhileLeading,
 }

@@ -1,24 +1,25 @@
-//! Ranges of IPv4 addresses, which pods, Services and containers have.
+//! IPv4 address ranges for pods, Services and containers.
 
 use std::net::{IpAddr, Ipv4Addr};
 
 use serde::{Deserialize, Serialize};
 
-/// A range of addresses.
+/// An IPv4 CIDR range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Range {
-    /// An address of the range; the bits behind the prefix do not count.
+    /// An address in the range. Bits after the prefix are ignored.
     pub network: Ipv4Addr,
     /// How many leading bits all addresses of the range share, 0 to 32.
     pub prefix: u8,
 }
 
 impl Range {
-    /// Whether the range has an address. No IPv6 address is in it.
+    /// Whether the range contains an address. Always `false` for IPv6.
     pub fn contains(self, address: IpAddr) -> bool {
         let IpAddr::V4(address) = address else {
             return false;
         };
+        // A prefix of 0 would shift by 32 bits, which overflows.
         let mask = u32::MAX
             .checked_shl(32 - u32::from(self.prefix))
             .unwrap_or(0);
@@ -28,7 +29,7 @@ impl Range {
 
 #[cfg(target_os = "linux")]
 impl Range {
-    /// Reads CIDR notation.
+    /// Parses CIDR notation.
     pub(crate) fn parse(text: &str) -> Option<Self> {
         let (network, prefix) = text.split_once('/')?;
         let prefix = prefix.parse().ok().filter(|prefix| *prefix <= 32)?;
@@ -46,7 +47,7 @@ impl Range {
         }
     }
 
-    /// The first address: the host's own among its containers.
+    /// Returns the first usable address, which the host has on the container bridge.
     pub(crate) fn gateway(self) -> Ipv4Addr {
         Ipv4Addr::from(u32::from(self.network) + 1)
     }

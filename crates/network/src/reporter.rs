@@ -1,5 +1,5 @@
-//! Events of parts of the process that are no controllers: counted as others are, written as that
-//! part's user.
+//! Reports Events for components that are not controllers. Repeated Events are aggregated as usual,
+//! and written as the component's user.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use coracle_base::Rng;
 
 use crate::DataPlane;
 
-/// Writes the Events of one part.
+/// Writes the Events of one component.
 #[derive(Debug)]
 pub struct Reporter {
     plane: Arc<DataPlane>,
@@ -20,7 +20,7 @@ pub struct Reporter {
 }
 
 impl Reporter {
-    /// A reporter by the name that its events show.
+    /// Creates a reporter whose Events name `component` as their source.
     pub fn new(plane: &Arc<DataPlane>, component: &'static str) -> Self {
         let rng = plane.api.fork_rng();
         let plane = Arc::clone(plane);

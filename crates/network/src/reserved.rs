@@ -1,5 +1,5 @@
-//! The ports of the members' machines that no Service gets. With them a Service could cut off the
-//! cluster or the machine's owner.
+//! Ports on members' machines that no Service may use. A Service on one of them could cut off the
+//! cluster or lock out the machine's owner.
 
 use std::net::{IpAddr, SocketAddr};
 

@@ -32,7 +32,7 @@ struct State {
     index: Index,
     /// The Deployments that wait for [`Scaler::next_to_start`].
     wanted: BTreeSet<ObjectKey>,
-    /// Those and the ones that are being started. A crowd of clients causes one write.
+    /// The Deployments that are queued or being started, so that many clients cause only one write.
     starting: BTreeSet<ObjectKey>,
     /// The held connections of each Service.
     held: BTreeMap<ObjectKey, usize>,
@@ -53,8 +53,8 @@ impl Scaler {
         }
     }
 
-    /// Waits for a stopped Deployment that a connection needs. It comes only once until
-    /// [`Self::end_start`].
+    /// Waits for a stopped Deployment that a connection needs. A Deployment is not returned again
+    /// until [`Self::end_start`] is called for it.
     pub async fn next_to_start(&self) -> ObjectKey {
         loop {
             if let Some(key) = self.lock().wanted.pop_first() {
@@ -64,7 +64,8 @@ impl Scaler {
         }
     }
 
-    /// The driver has started a Deployment, or given up. The next connection may ask again.
+    /// Records that the driver has started a Deployment or given up, so the next connection may ask
+    /// again.
     pub fn end_start(&self, deployment: &ObjectKey) {
         self.lock().starting.remove(deployment);
     }

@@ -1,5 +1,5 @@
-//! Services on the machine: node ports, ports of load balancers, external addresses. The Dialer
-//! takes their clients to ready endpoints.
+//! Exposes Services on the host: node ports, load balancer ports and external IPs. The Dialer
+//! connects their clients to ready endpoints.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -34,9 +34,9 @@ use wanted::{Behind, Door, Purpose};
 
 /// The interval for retrying a failed port and rereading the machine's addresses.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
-/// The name that events come from.
+/// The component that reports the Events.
 const COMPONENT: &str = "coracle-node-ports";
-/// The ports that a machine opens for all services.
+/// The maximum number of ports that a machine opens for all Services together.
 const PORTS_MAX: usize = 8_192;
 
 /// Opens the ports of Services on an address of this machine, and serves them until the member
@@ -51,8 +51,8 @@ pub fn serve(
     Box::pin(Ports::new(plane, address, opens, open).run())
 }
 
-/// The ports of this machine that the members of a process hold for Services. A connection cannot
-/// tell them from the ports of other programs.
+/// The host ports that this process's members have opened for Services. Connecting to a port would
+/// not reveal whether another program owns it.
 #[derive(Debug, Default)]
 pub struct OpenPorts(Mutex<Vec<Weak<Open>>>);
 
@@ -76,23 +76,23 @@ impl OpenPorts {
     }
 }
 
-/// An open port. Its listener and its connections close with the value.
+/// An open port. Dropping it closes the listener and its connections.
 #[derive(Debug)]
 struct Open {
     door: Door,
     _closes: DropGuard,
 }
 
-/// A port that is wanted.
+/// A port that a Service needs.
 #[derive(Debug)]
 struct Slot {
     behind: Behind,
-    /// `None` while the port cannot be had.
+    /// `None` while the port cannot be bound.
     open: Option<Arc<Open>>,
 }
 
-/// How many ports services get. Each is an open file, and the log and the API need most of the
-/// process's files.
+/// Returns how many ports Services may open. Each uses a file descriptor, and most descriptors are
+/// left for the log and the API.
 fn room() -> usize {
     #[cfg(unix)]
     if let Some(files) = rustix::process::getrlimit(rustix::process::Resource::Nofile).current {
@@ -108,9 +108,9 @@ struct Ports {
     opens: Opens,
     slots: BTreeMap<Door, Slot>,
     open: Arc<OpenPorts>,
-    /// The services that were told that another has their port.
+    /// The port conflicts that have already been reported.
     clashed: BTreeSet<(Door, ObjectKey)>,
-    /// The services that were told that the machine has no room for their ports.
+    /// The Services that already got an Event about the port limit.
     crowded_out: BTreeSet<ObjectKey>,
     reporter: Reporter,
 }
@@ -144,6 +144,8 @@ impl Ports {
             }
             drop(view);
             let retry = Instant::now() + RETRY_AFTER;
+            // A failed bind or a change in the host's addresses does not show up in the view, so
+            // poll.
             let may_change = self
                 .slots
                 .iter()
@@ -184,6 +186,7 @@ impl Ports {
             let open = match self.open(door, &behind).await {
                 Ok(open) => Some(open),
                 Err(error) => {
+                    // Report only the first failure, not every retry.
                     if is_new {
                         self.failed(view, door, &behind, &error).await;
                     }
@@ -249,7 +252,7 @@ impl Ports {
         }))
     }
 
-    /// Says once that a port cannot be had.
+    /// Reports that a port cannot be bound.
     async fn failed(&mut self, view: &View, door: Door, behind: &Behind, error: &std::io::Error) {
         let service = &behind.service;
         let name = behind.purpose.name();
@@ -265,7 +268,7 @@ impl Ports {
         self.report(view, service, reason, message).await;
     }
 
-    /// Says once that a port is another service's, or reserved.
+    /// Reports that a port is reserved or belongs to another Service.
     async fn clash(&mut self, view: &View, door: Door, behind: &Behind, owner: Option<&ObjectKey>) {
         let (reason, why) = match owner {
             Some(owner) => (

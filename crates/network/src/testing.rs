@@ -1,4 +1,4 @@
-//! A view of objects that a test writes down, and a data plane over it.
+//! Test helpers that build a view from JSON objects, and a data plane over it.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -71,7 +71,7 @@ pub(crate) fn view_of(objects: &[Value]) -> View {
     store.view()
 }
 
-/// An API server that refuses everything.
+/// An API server that rejects every request.
 #[derive(Debug)]
 struct Refusing;
 

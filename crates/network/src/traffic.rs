@@ -1,5 +1,5 @@
-//! The connections to Services that this process has opened. Scale to zero reads their times, and
-//! the dashboard their callers.
+//! Counts this process's connections to Services. Scale to zero uses the idle times, and the
+//! dashboard shows the callers.
 //!
 //! The counts stay in memory: a connection writes nothing to the log.
 
@@ -26,25 +26,23 @@ const DELETED_MAX: usize = 256;
 /// The longest chain from a pod to its workload: pod, ReplicaSet, Deployment.
 const OWNERS_MAX: usize = 3;
 
-/// The counters of a process. Its members share them.
+/// The traffic counters of a process, shared by its members.
 #[derive(Debug, Default)]
 pub struct Traffic(Mutex<BTreeMap<ObjectKey, Counters>>);
 
 #[derive(Debug)]
 struct Counters {
     open: usize,
-    /// The end of the last connection.
+    /// When the last connection closed.
     closed: Instant,
-    /// By workload: the start of its last connection, and the number of all.
+    /// For each workload, when its last connection started and how many it has made.
     callers: BTreeMap<Option<ObjectKey>, (Instant, u64)>,
 }
 
 /// The use of one Service through one process.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub struct ServiceTraffic {
-    /// The Service's namespace.
     pub namespace: String,
-    /// The Service's name.
     pub name: String,
     /// The time since the last connection ended; zero while one is open. It is relative, because
     /// the clocks of members differ.
@@ -56,9 +54,9 @@ pub struct ServiceTraffic {
 /// The connections of one workload to a Service.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub struct Caller {
-    /// `None` stands for all clients that are no pods.
+    /// `None` stands for all clients that are not pods.
     pub workload: Option<Workload>,
-    /// How many connections it has asked for, refused ones included.
+    /// The number of connection attempts, including refused ones.
     pub connections: u64,
 }
 
@@ -67,14 +65,12 @@ pub struct Caller {
 pub struct Workload {
     /// The plural and the group, as in `deployments.apps`.
     pub resource: String,
-    /// Its namespace.
     pub namespace: String,
-    /// Its name.
     pub name: String,
 }
 
 impl Traffic {
-    /// Counts a connection of a pod, or of another client. It is open until the result is dropped.
+    /// Counts a connection from a pod or another client as open until the result is dropped.
     pub(crate) fn begin(
         self: &Arc<Self>,
         view: &View,
@@ -84,6 +80,7 @@ impl Traffic {
         let now = Instant::now();
         let caller = pod.and_then(|pod| workload_of(view, pod));
         let mut services = self.lock();
+        // Sweep only when enough deleted Services have piled up, to keep connections cheap.
         if !services.contains_key(service)
             && services.len() >= view.count(&SERVICES, None) + DELETED_MAX
         {

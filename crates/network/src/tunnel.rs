@@ -1,7 +1,7 @@
-//! Byte streams between clients of the API server and pods: commands ([`session`]), port-forwards
-//! ([`port_forward`]) and requests that are passed on ([`proxy`]).
+//! Byte streams between API clients and pods: exec and attach ([`session`]), port forwarding
+//! ([`port_forward`]) and proxied requests ([`proxy`]).
 //!
-//! Each answers a request that the API server has allowed already, over WebSocket, SPDY/3.1 or
+//! Each handles a request that the API server has already authorized, over WebSocket, SPDY/3.1 or
 //! HTTP.
 
 use std::any::Any;
@@ -15,6 +15,6 @@ mod upgrade;
 
 pub use upgrade::{agree, tell};
 
-/// The client's slot in the driver's stream limit. It is dropped when the client's stream ends, so
-/// that another stream may take its place.
+/// The client's slot in the driver's stream limit. Dropping it when the stream closes frees the
+/// slot.
 pub type StreamPermit = Option<Arc<dyn Any + Send + Sync>>;

@@ -1,9 +1,9 @@
-//! Request bodies that a server answers without reading.
+//! Drains request bodies that a handler does not read.
 //!
-//! When a handler drops such a body, hyper resets the HTTP/2 stream behind the answer, as RFC 9113,
-//! 8.1 allows. curl 7.88.1 then shows error 92 in place of the answer. With HTTP/1.1, hyper closes
-//! the connection while the client still writes. So the server receives the rest of the body before
-//! it answers.
+//! When a handler drops the body, hyper resets the HTTP/2 stream after the response, as RFC 9113,
+//! 8.1 allows. curl 7.88.1 then shows error 92 instead of the response. With HTTP/1.1, hyper closes
+//! the connection while the client is still writing. The server therefore drains the body before it
+//! responds.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -15,15 +15,14 @@ use http_body::{Body, Frame, SizeHint};
 use http_body_util::BodyExt as _;
 use tokio::sync::oneshot;
 
-/// How long the server receives a dropped body. It keeps none of the bytes, so only the time has a
-/// bound.
+/// How long the server drains a dropped body. The bytes are discarded, so no size limit is needed.
 const DISCARD_MAX: Duration = Duration::from_secs(5);
 
-/// Calls a handler. If the handler has dropped the request's body, its answer waits for the rest,
-/// five seconds at most.
+/// Calls a handler. If it drops the request body, delays the response by up to five seconds to
+/// drain the rest.
 ///
-/// The answer does not wait for a client that may wait for it: one of gRPC, or one that expects
-/// `100 Continue` and has got none.
+/// There is no delay for a client that may itself be waiting for the response: a gRPC client, or
+/// one that expects `100 Continue` and has not received it.
 pub fn discard_unread<B, F, H>(
     request: Request<B>,
     handler: H,
@@ -59,13 +58,13 @@ pub(crate) fn is_grpc<B>(request: &Request<B>) -> bool {
     request.version() == Version::HTTP_2 && has_grpc_content_type(request.headers())
 }
 
-/// The body that [`discard_unread`] gives to its handler. A drop returns the unread rest.
+/// The body that [`discard_unread`] passes to its handler. Dropping it hands back the unread part.
 #[derive(Debug)]
 pub struct HandlerBody<B: Body> {
     /// Present until the drop.
     body: Option<B>,
     back: Option<oneshot::Sender<B>>,
-    /// Whether the client sends now. The first read makes hyper send `100 Continue`.
+    /// Whether the client is sending the body. The first read makes hyper send `100 Continue`.
     is_coming: bool,
 }
 
@@ -122,7 +121,7 @@ mod tests {
 
     type Handler<T> = fn(HandlerBody<Body>) -> T;
 
-    /// How long the answer waits beside an upload that takes this time.
+    /// Measures how long the response is delayed by an upload of the given duration.
     async fn delay<T>(
         head: http::request::Builder,
         takes: Duration,

@@ -1,7 +1,7 @@
 //! Backups of a cluster's state, imported images and local volumes: saving, inspecting and
 //! restoring.
 //!
-//! The file itself is `coracle_disk`'s.
+//! `coracle_disk` implements the file format.
 
 pub mod parts;
 
@@ -50,37 +50,37 @@ use crate::volumes::{self, archive};
 pub struct BackupSummary {
     /// The version of the file format.
     pub format: u8,
-    /// When it was saved, RFC 3339.
+    /// When the backup was saved, in RFC 3339 format.
     pub saved_at: String,
-    /// The version of Coracle that saved it.
+    /// The version of Coracle that saved the backup.
     pub version: String,
-    /// The original path of the key file that encrypts the backup; `None` for a passphrase.
+    /// The original path of the key file that encrypts the backup, or `None` if a passphrase does.
     pub key_file: Option<PathBuf>,
-    /// The cluster's identity: the uid of its namespace `kube-system`.
+    /// The cluster's identity, which is the UID of its `kube-system` namespace.
     pub cluster: String,
-    /// An id that changes with each restore or recovery; empty before the first one.
+    /// An ID that changes with each restore or recovery. It is empty before the first one.
     pub incarnation: String,
     /// The store's revision at the time of the backup.
     pub revision: u64,
-    /// The index of the last entry of the log that is in the state.
+    /// The index of the last log entry that the backup includes.
     pub index: u64,
     /// That entry's term.
     pub term: u64,
-    /// The time of that entry, RFC 3339.
+    /// That entry's time, in RFC 3339 format.
     pub time: String,
-    /// How many objects there are, by resource (`deployments.apps`).
+    /// The number of objects per resource, keyed by names such as `deployments.apps`.
     pub objects: BTreeMap<String, usize>,
-    /// The images and the volumes whose files it holds, as in `image web:v1` and `claim shop/data`.
+    /// The images and volumes in the backup, such as `image web:v1` and `claim shop/data`.
     pub files: Vec<String>,
-    /// Those volumes whose files changed while they were read. Such a copy may mix the states of
-    /// several moments.
+    /// The volumes whose files changed while they were being read. Such a copy may be inconsistent.
     pub changed: Vec<String>,
-    /// The images and volumes that it lacks, or that a restore could not write, each with the
-    /// reason.
+    /// The images and volumes that are missing from the backup or could not be restored, each with
+    /// the reason.
     pub missing: Vec<String>,
 }
 
-/// A backup of a state, in pieces. `index` and `term` are those of the last entry in it.
+/// Encodes a view as the pieces of a backup. `index` and `term` identify the last entry that it
+/// includes.
 pub fn save(
     source: &BackupSource,
     view: &View,
@@ -104,8 +104,8 @@ pub fn save(
 ///
 /// # Errors
 ///
-/// When the file is unreadable, not a backup, too new, damaged or truncated, or the key does not
-/// open it.
+/// Fails if the file is unreadable, not a backup, too new, corrupt or truncated, or if the key does
+/// not decrypt it.
 pub fn inspect_backup(file: &Path, key: &BackupKey) -> Result<BackupSummary, Error> {
     let (mut summary, _, _, mut sections) = read(file, key)?;
     read_parts(
@@ -120,12 +120,12 @@ pub fn inspect_backup(file: &Path, key: &BackupKey) -> Result<BackupSummary, Err
     Ok(summary)
 }
 
-/// The claim `NAMESPACE/NAME` as a backup has it, and the archive of its files. Each read of the
-/// archive is verified.
+/// Returns the claim `NAMESPACE/NAME` from a backup, and a reader for the archive of its files.
+/// Every read from the archive is verified.
 ///
 /// # Errors
 ///
-/// As [`inspect_backup`], and when the backup lacks the claim.
+/// Fails in the same cases as [`inspect_backup`], and if the backup does not contain the claim.
 pub fn claim_in_backup(
     file: &Path,
     key: &BackupKey,
@@ -145,8 +145,10 @@ pub fn claim_in_backup(
         .cloned();
     let object = object.ok_or_else(|| lacks("claim"))?.value(None);
     while let Some(part) = parts::next(&mut sections).map_err(|source| unusable(file, source))? {
-        // A released volume may name an earlier claim of the same name.
+        // Match by volume name, because a released volume may refer to an earlier claim with the
+        // same name.
         if matches!(&part, Part::Volume { name, .. } if object["spec"]["volumeName"] == *name) {
+            // Peek at one byte. An empty section means that the backup could not get the files.
             let mut first = Vec::new();
             if (&mut sections)
                 .take(1)
@@ -177,8 +179,8 @@ fn unusable(file: &Path, source: impl std::error::Error + Send + Sync + 'static)
     .because(coracle_disk::Remedy::OtherBackup.after(source))
 }
 
-/// Gives `take` the bytes of each part, and notes the results in the summary. `take` says whether
-/// the files had changed. Returns the parts that are complete and taken.
+/// Passes the bytes of each part to `take` and records the results in the summary. `take` returns
+/// whether the files had changed. Returns the parts that were complete and accepted.
 fn read_parts(
     file: &Path,
     sections: &mut BackupSections,
@@ -205,17 +207,20 @@ fn read_parts(
     Ok(taken)
 }
 
-/// Creates a data directory with a one-member cluster from a backup. The cluster keeps its
-/// authority, tokens and objects. It gets a new incarnation and a revision that no client has seen.
-/// The directory appears atomically and gets its own key, in `key_directory` or beside the data.
-/// The member gets all images and volumes of the backup, whichever node had them.
+/// Restores a backup into a new data directory, as a one-member cluster.
+///
+/// The cluster keeps its CA, tokens and objects. It gets a new incarnation and a revision that no
+/// client has seen. The directory is created atomically and gets its own key, which is stored in
+/// `key_directory` or next to the data. The member receives all images and volumes in the backup,
+/// whichever node had them.
 ///
 /// All earlier members count as removed, so the first start deletes their Nodes and replaces their
 /// pods.
 ///
 /// # Errors
 ///
-/// As [`inspect_backup`], and when the directory exists and is not empty, or cannot be written.
+/// Fails in the same cases as [`inspect_backup`], and if the directory is not empty or cannot be
+/// written.
 pub fn restore_backup(
     file: &Path,
     key: &BackupKey,
@@ -268,6 +273,7 @@ fn restore_part(root: &Path, part: &Part, bytes: &mut BackupSections) -> io::Res
             file.finish()?;
         }
         Part::Volume { name, claim } => {
+            // The name becomes a path, so it must not be able to escape the data directory.
             if !coracle_api::name::dns_subdomain(name).is_empty() {
                 return Err(io::Error::other("its name is invalid"));
             }
@@ -283,8 +289,8 @@ fn restore_part(root: &Path, part: &Part, bytes: &mut BackupSections) -> io::Res
     Ok(false)
 }
 
-/// Records the new folders of the restored volumes. The old ones may still exist on this machine,
-/// and no pod may start with them.
+/// Points the restored volumes at their new directories. The old ones may still exist on this
+/// machine, and no pod must start with them.
 fn point_volumes(store: &mut Store, term: u64, restored: &[Part], directory: &Path) {
     let view = store.view();
     let writes = restored.iter().filter_map(|part| {
@@ -331,7 +337,7 @@ fn build(directory: &DataDirectory, contents: &BackupContents, store: Store) -> 
     Identity::restore(directory, &contents.identity)
 }
 
-/// The state of a backup, checked, and the reader of its parts.
+/// Reads and verifies a backup's state, and returns it with a reader for the remaining parts.
 fn read(
     file: &Path,
     key: &BackupKey,

@@ -1,24 +1,24 @@
-//! The local volumes in a data directory, read without the log and its keys. Commands that would
-//! destroy them name them first.
+//! Lists the local volumes in a data directory without needing the log or its keys. Commands use
+//! this to name the volumes that they would destroy.
 //!
-//! A file beside each folder names its claim. So the list also has folders that the cluster has
-//! forgotten.
+//! A file next to each volume's directory names its claim, so the list also includes directories
+//! that the cluster has forgotten.
 
 use std::path::{Path, PathBuf};
 use std::{fmt, fs, io};
 
 use coracle_replica::Error;
 
-/// The folder of a data directory that holds the volumes.
+/// The subdirectory of a data directory that holds the volumes.
 pub const VOLUMES: &str = "volumes";
 
-/// The files of a claim on this machine. Its text is `NAMESPACE/NAME (FOLDER)`.
+/// A claim's files on this machine. It displays as `NAMESPACE/NAME (DIRECTORY)`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub struct LocalVolume {
-    /// `NAMESPACE/NAME` of its last claim; `None` if that is not recorded.
+    /// `NAMESPACE/NAME` of the volume's last claim, if it was recorded.
     pub claim: Option<String>,
-    /// The folder with its files.
+    /// The directory that holds the files.
     pub folder: PathBuf,
 }
 
@@ -33,12 +33,12 @@ impl fmt::Display for LocalVolume {
     }
 }
 
-/// The volumes that deleting a data directory would destroy, in the order of their claims. The
-/// cluster may run.
+/// Returns the volumes that deleting a data directory would destroy, sorted by claim. The cluster
+/// may be running.
 ///
 /// # Errors
 ///
-/// When a folder cannot be read.
+/// Fails if a directory cannot be read.
 pub fn local_volumes(directory: &Path) -> Result<Vec<LocalVolume>, Error> {
     let mut found = Vec::new();
     for folder in folders(directory)? {
@@ -56,7 +56,7 @@ pub fn local_volumes(directory: &Path) -> Result<Vec<LocalVolume>, Error> {
     Ok(found)
 }
 
-/// The folders in a folder, without links.
+/// Lists the subdirectories of `path`, excluding symlinks.
 fn folders(path: &Path) -> Result<Vec<PathBuf>, Error> {
     let folder = |entry: io::Result<fs::DirEntry>| {
         let entry = entry?;
@@ -71,7 +71,7 @@ fn folders(path: &Path) -> Result<Vec<PathBuf>, Error> {
     listed.map_err(|source| Error::file("read", path, source))
 }
 
-/// The file that names the claim of a volume's folder.
+/// Returns the path of the file that names the claim of a volume's directory.
 pub(crate) fn claim_file(folder: &Path) -> PathBuf {
     folder.with_added_extension("claim")
 }
@@ -80,7 +80,7 @@ fn claim_of(folder: &Path) -> Option<String> {
     fs::read_to_string(claim_file(folder)).ok()
 }
 
-/// Records the claim of a folder. A failure only makes a later list less exact.
+/// Records the claim of a volume's directory. A failure only makes later listings less informative.
 pub(crate) fn record(folder: &Path, claim: &str) {
     if !claim.is_empty()
         && claim_of(folder).as_deref() != Some(claim)
@@ -103,7 +103,7 @@ pub fn advice_for_removed(directory: Option<&Path>) -> String {
     )
 }
 
-/// The command that deletes a member's data, and the volumes that it would destroy.
+/// Returns the command that deletes a member's data, along with the volumes that it would destroy.
 pub fn advice_to_delete(directory: &Path) -> String {
     let directory = std::path::absolute(directory).unwrap_or_else(|_| directory.to_owned());
     let volumes = match local_volumes(&directory) {
@@ -125,8 +125,8 @@ pub fn advice_to_delete(directory: &Path) -> String {
     )
 }
 
-/// A path as one word of a command that a user may paste. The default data directory of macOS has a
-/// space.
+/// Quotes a path for a command that the user may paste. The default data directory on macOS
+/// contains a space.
 pub fn shell_word(path: &Path) -> String {
     let text = path.to_string_lossy();
     if cfg!(windows) {

@@ -1,5 +1,5 @@
-//! Calls of the functions that components export: from the host, from another member, and over
-//! HTTP.
+//! Calls to the functions that components export, whether from the host, from another member or
+//! over HTTP.
 
 mod client;
 mod libraries;

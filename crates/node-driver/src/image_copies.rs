@@ -1,8 +1,8 @@
-//! Imported images between members: the disk and network work for the pure [`ImageCopies`] and
-//! [`ReconcileImage`].
+//! Replicates imported images between members. This module does the disk and network I/O for the
+//! pure [`ImageCopies`] and [`ReconcileImage`].
 //!
-//! The replicated list says which nodes have an image. A node fetches the contents from one of
-//! them, and verifies them by their digest. It replaces a damaged copy of its own in the same way.
+//! The replicated list records which nodes have an image. A node fetches the contents from one of
+//! them and verifies the digest. It replaces a corrupt copy of its own in the same way.
 
 pub(crate) mod store;
 mod task;
@@ -35,16 +35,17 @@ use tokio::time::timeout;
 
 use self::store::Store;
 
-/// How many images a node fetches from other members at one time. A WebAssembly image is whole in
-/// memory meanwhile.
+/// The maximum number of concurrent fetches from other members, per node. A WebAssembly image is
+/// held in memory while it is fetched.
 const FETCHES_MAX: usize = 2;
-/// How long a pull waits for the other Engines' images, and again for the list.
+/// How long a pull waits for other Engines to offer an image, and then again for the list to
+/// update.
 const OFFER_WAIT: Duration = Duration::from_secs(3);
 /// How long an import waits for the second copy.
 const COPY_WAIT: Duration = Duration::from_secs(10);
 
-/// The file in a data directory where `snapshot restore` leaves a container image for the node's
-/// Engine.
+/// Returns the path in a data directory where `snapshot restore` leaves a container image for the
+/// node's Engine.
 pub(crate) fn restored_file(directory: &Path, checksum: &str) -> PathBuf {
     directory.join("restored-images").join(format!(
         "{}.tar",
@@ -64,10 +65,10 @@ pub struct ImageNodes {
 struct Node {
     stores: Vec<Arc<dyn Store>>,
     directory: Option<PathBuf>,
-    /// Tells the node's agent that the image of a canonical name has changed.
+    /// Notifies the node's agent that the image with this canonical name has changed.
     wake: Box<dyn Fn(String) + Send + Sync>,
-    /// The canonical names of new imports, which the list may lack. Only these are compared with
-    /// it, not all images of the node.
+    /// The canonical names of new imports that may not be listed yet. Only these are compared with
+    /// the list, instead of all of the node's images.
     unlisted: Mutex<BTreeSet<String>>,
     has_unlisted: Notify,
     fetches: Semaphore,
@@ -91,7 +92,7 @@ impl fmt::Debug for Node {
 }
 
 impl ImageNodes {
-    /// Adds a node with its data directory. `wake` tells its agent of a changed image.
+    /// Adds a node with its data directory. `wake` notifies its agent of a changed image.
     pub fn add(
         &self,
         node: &str,
@@ -122,8 +123,8 @@ impl ImageNodes {
             .remove(node);
     }
 
-    /// The stores have a new image. The waiting containers pull again, and the nodes list the image
-    /// if it is not listed yet.
+    /// Announces a newly imported image. Waiting containers pull again, and the nodes add the image
+    /// to the list if it is missing.
     pub fn imported(&self, name: &str) {
         let Ok(name) = canonical_image_name(name) else {
             return;
@@ -156,6 +157,7 @@ impl ImageNodes {
     async fn lock(&self, name: &str) -> OwnedMutexGuard<()> {
         let lock = {
             let mut names = self.names.lock().unwrap_or_else(PoisonError::into_inner);
+            // Drop the entries of unused locks, so that the map does not grow with every name.
             names.retain(|_, lock| lock.strong_count() > 0);
             let lock = names.get(name).and_then(Weak::upgrade).unwrap_or_default();
             names.insert(name.to_owned(), Arc::downgrade(&lock));
@@ -165,7 +167,7 @@ impl ImageNodes {
     }
 }
 
-/// One member's access to the cluster's imported images. Each error is the reason of a failure.
+/// One member's access to the cluster's imported images. Errors are human-readable reasons.
 #[derive(Clone, Debug)]
 pub struct Copies {
     pub link: Link,
@@ -176,7 +178,7 @@ impl Copies {
     /// Runs the controller of this member's node until the member stops.
     pub async fn run(self, reconciler: Reconciler) {
         let node = self.nodes.get(&self.link.node).ok();
-        // The stores may have got images while the member was down.
+        // Images may have been imported into the stores while the member was down.
         let stored = stream::iter(node.clone())
             .then(|node| async move { stream::iter(imported_of(&node).await) });
         let unlisted = stream::unfold(node, |node| async move {
@@ -224,8 +226,8 @@ impl Copies {
             .collect()
     }
 
-    /// The canonical name, the contents and the nodes of each image that belongs in a backup,
-    /// listed or not.
+    /// Returns the canonical name, version and nodes of each image that belongs in a backup,
+    /// whether it is listed or not.
     pub(crate) async fn for_backup(&self) -> Vec<(String, ImageVersion, Vec<String>)> {
         let held = |(name, image): (String, ClusterImage)| {
             let holders = image.holders().map(str::to_owned).collect();
@@ -236,7 +238,7 @@ impl Copies {
             return all;
         };
         for name in imported_of(&node).await {
-            // Under virtual time no node lists its images.
+            // Under virtual time, nodes do not add their images to the list.
             if self
                 .link
                 .replica
@@ -251,7 +253,7 @@ impl Copies {
         all
     }
 
-    /// Whether [`Self::provide`] could do anything for this image.
+    /// Returns whether [`Self::provide`] could have any effect for this image.
     pub(crate) fn may_matter(&self, image: &str) -> bool {
         if self.link.replica.clock.is_virtual() {
             return false;
@@ -267,17 +269,18 @@ impl Copies {
             || view.count(&coracle_engine::MEMBERS, None) > 1
     }
 
-    /// Gives this member's node the cluster's imported image of a name, if there is one. `fetching`
-    /// runs before a transfer.
+    /// Ensures that this member's node has the cluster's imported image of this name, if there is
+    /// one. `fetching` is called before a transfer starts.
     pub async fn provide(&self, image: &str, fetching: &(dyn Fn() + Sync)) -> Result<(), String> {
         let (own, Ok(name)) = (&self.link.node, canonical_image_name(image)) else {
             return Ok(());
         };
-        // The runtime reports an Engine that is absent.
+        // If the Engine is unavailable, the runtime reports that itself.
         let Ok(local) = self.find(own, &name).await else {
             return Ok(());
         };
         let local = local.map(|(_, local)| local);
+        // Without quorum the list cannot be brought up to date, so run the local image.
         if local.is_some() && self.link.replica.quorum_loss().is_some() {
             return Ok(());
         }
@@ -309,13 +312,13 @@ impl Copies {
         if self.verify(&name).await.is_err()
             && let Err(why) = self.fetch(&name, &entry, local.as_ref()).await
         {
-            // The runtime refuses the copy next, and tells the pod what is damaged.
+            // The runtime will reject the copy next, and report the corruption on the pod.
             tracing::warn!(image = name, why, "no other node replaces a damaged copy");
         }
         Ok(())
     }
 
-    /// Fails if this member's node has a damaged copy of an image.
+    /// Fails if this member's node has a corrupt copy of an image.
     async fn verify(&self, name: &str) -> Result<(), String> {
         let Ok(node) = self.nodes.get(&self.link.node) else {
             return Ok(());
@@ -328,8 +331,8 @@ impl Copies {
         Ok(())
     }
 
-    /// Has the other machines list their Engines' images of this name, because no Engine reports a
-    /// build to its node.
+    /// Asks the other machines to add their Engines' images of this name to the list. An Engine
+    /// does not notify its node when an image is built.
     async fn ask_for_offers(&self, name: &str) {
         let mut nodes = trusted_nodes(&self.link.replica.view(), &self.link.node);
         nodes.retain(|(node, runtimes)| runtimes.runs_containers() && self.link.remote.has(node));
@@ -351,21 +354,22 @@ impl Copies {
             .iter()
             .any(|answer| matches!(answer, Ok(Ok(_))))
         {
-            // After a failure the pull goes on with an older list, and a later change of the list
+            // If this fails, the pull continues with an older list, and a later change to the list
             // wakes its pod.
             let _ = timeout(OFFER_WAIT, self.link.catch_up()).await;
         }
     }
 
-    /// Lists this node's own image of a name, because a pod of another node needs it.
+    /// Adds this node's own image to the list, because a pod on another node needs it.
     pub async fn offer(&self, name: &str) -> Result<(), String> {
         let name = canonical_image_name(name)?;
         let _lock = self.nodes.lock(&name).await;
         self.reconcile(&name, Occasion::Pull).await.map(drop)
     }
 
-    /// Runs an import into this process's stores, lists the image, and waits a while for its second
-    /// copy. The text says why the image would not survive the loss of this machine.
+    /// Runs an import into this process's stores, adds the image to the list, and briefly waits for
+    /// a second copy. Also returns a warning if the image would not survive the loss of this
+    /// machine.
     pub async fn import<T, E>(
         &self,
         name: &str,
@@ -391,6 +395,7 @@ impl Copies {
                 )),
             ));
         }
+        // Copies on workers do not count toward redundancy.
         let lacks_copy = |view: &View| {
             let workers = workers(view);
             let is_trusted = |holder: &&str| workers.iter().all(|worker| worker != holder);
@@ -424,8 +429,8 @@ impl Copies {
         Ok((imported, warning))
     }
 
-    /// Marks an image as removed, so that each node removes its copy. `locally` runs before another
-    /// import can. It learns whether the image was listed.
+    /// Marks an image as removed, so that every node deletes its copy. `locally` runs before
+    /// another import can start, and is told whether the image was listed.
     pub async fn remove<T>(
         &self,
         name: &str,
@@ -437,9 +442,10 @@ impl Copies {
         removed.map(locally).map_err(|status| status.message)
     }
 
-    /// The contents of an image on a node, if they have this checksum.
+    /// Streams the contents of an image from a node, provided that they have this checksum.
     pub async fn contents(&self, node: &str, name: &str, checksum: &str) -> Result<Chunks, String> {
-        // Docker Engine applies the names in an archive before the node can verify it.
+        // Never take a container image from a worker: Docker Engine applies the names in an archive
+        // before the node can verify it.
         let is_untrusted = |view: View| {
             workers(&view).iter().any(|worker| worker == node)
                 && listed_image(&view, name)
@@ -464,7 +470,7 @@ impl Copies {
         store.export(name, &local.version).await
     }
 
-    /// The image that a node of this process would run under a name, and its store.
+    /// Returns the image that a node of this process would run under `name`, and its store.
     async fn find(
         &self,
         node: &str,
@@ -482,7 +488,7 @@ impl Copies {
         for store in &self.nodes.get(node)?.stores {
             match store.find(name).await {
                 Ok(Some(local)) => return Ok(Some((Arc::clone(store), local))),
-                // An absent Engine must not keep WebAssembly images away.
+                // An unavailable Engine must not block WebAssembly images.
                 Err(why) if !store.holds_containers() || is_expected() => return Err(why),
                 _ => {}
             }
@@ -490,8 +496,8 @@ impl Copies {
         Ok(None)
     }
 
-    /// Brings the list and this node's store in line, and returns the node's image. The caller
-    /// holds the name's lock.
+    /// Reconciles the list with this node's store, and returns the node's image. The caller must
+    /// hold the name's lock.
     async fn reconcile(
         &self,
         name: &str,
@@ -515,7 +521,7 @@ impl Copies {
         reconciled.map_err(|status| status.message)
     }
 
-    /// Does the IO of [`ReconcileImage`].
+    /// Performs the I/O for [`ReconcileImage`].
     async fn call_store(&self, name: &str, call: StoreCall) -> Result<StoreAnswer, Status> {
         let own = &self.link.node;
         let failed = |why: String| unavailable(&why);
@@ -539,7 +545,7 @@ impl Copies {
         }
     }
 
-    /// Replaces the node's image `local` by the listed one. The caller holds the name's lock.
+    /// Replaces the node's `local` image with the listed one. The caller must hold the name's lock.
     async fn fetch(
         &self,
         name: &str,

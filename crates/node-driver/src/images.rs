@@ -16,13 +16,13 @@ pub struct Image {
     pub bytes: std::sync::Arc<[u8]>,
 }
 
-/// The largest image that is taken in, in bytes.
+/// The maximum size of an imported image, in bytes.
 pub const IMAGE_BYTES_MAX: usize = 256 << 20;
-/// The largest archive of containers' images that is passed to Docker, in bytes.
+/// The maximum size of a container image archive that is passed to Docker, in bytes.
 pub const ARCHIVE_BYTES_MAX: u64 = 32 << 30;
-/// How much of a file shows whether it is an archive.
+/// The number of leading bytes needed to recognize an archive.
 pub const ARCHIVE_HEAD_BYTES: usize = 262;
-/// How files begin that gzip, bzip2, xz and zstd made. Docker unpacks them itself.
+/// The magic numbers of gzip, bzip2, xz and zstd. Docker decompresses these formats itself.
 const COMPRESSED: [&[u8]; 4] = [
     &[0x1f, 0x8b],
     b"BZh",
@@ -30,13 +30,14 @@ const COMPRESSED: [&[u8]; 4] = [
     &[0x28, 0xb5, 0x2f, 0xfd],
 ];
 
-/// Whether a file that begins like this is an archive, as `docker save` and skopeo write it.
+/// Returns whether a file that starts with `head` is an archive like those of `docker save` and
+/// skopeo.
 pub fn is_archive(head: &[u8]) -> bool {
     head.get(257..ARCHIVE_HEAD_BYTES) == Some(b"ustar")
         || COMPRESSED.iter().any(|magic| head.starts_with(magic))
 }
 
-/// Whether a whole file is an archive that only Docker can take: one without a WebAssembly image.
+/// Returns whether a file is an archive without a WebAssembly image, which only Docker can load.
 pub fn is_for_docker(file: &[u8]) -> bool {
     #[cfg(feature = "wasm")]
     if coracle_images::is_wasm_archive(file) {
@@ -45,7 +46,7 @@ pub fn is_for_docker(file: &[u8]) -> bool {
     is_archive(file)
 }
 
-/// The local images, with the cluster's imported images in place of those of the same names.
+/// Merges the local images with the cluster's imported ones, which take precedence.
 pub fn with_imported(
     mut local: Vec<ImageRecord>,
     imported: Vec<(String, ClusterImage)>,
@@ -91,24 +92,24 @@ mod wasm {
     use super::{Image, ImageDetails, ImageRecord, Reason, Status, no_docker, no_store};
     use crate::image_copies::store::Store;
 
-    /// How records name the store of WebAssembly images.
+    /// The `runtime` value in the records of WebAssembly images.
     const STORE: &str = "wasm";
 
-    /// The image stores of the nodes that run WebAssembly, by the nodes' names. An import goes to
-    /// all of them.
+    /// The image stores of the nodes that run WebAssembly, by node name. An import goes to all of
+    /// them.
     #[derive(Debug, Default)]
     pub struct Images {
         runtimes: RwLock<BTreeMap<String, Arc<WasmRuntime>>>,
         #[cfg(feature = "docker")]
         docker: RwLock<BTreeMap<String, Arc<coracle_runtime_docker::DockerRuntime>>>,
         builtin: OnceLock<Vec<ImageRecord>>,
-        /// The memory of the guests of all nodes on the system's clock, which share one machine.
+        /// The guest memory of all nodes that use the system clock, since they share one machine.
         pub guest_memory: OnceLock<Arc<NodeMemory>>,
     }
 
     impl Images {
         pub fn set(&self, node: &str, runtime: Arc<WasmRuntime>, builtin: &[Image]) {
-            // The same for every node.
+            // The built-in images are the same for every node.
             self.builtin
                 .get_or_init(|| builtin.iter().map(builtin_record).collect());
             self.runtimes
@@ -117,7 +118,7 @@ mod wasm {
                 .insert(node.to_owned(), runtime);
         }
 
-        /// A node runs containers, too.
+        /// Registers the container runtime of a node.
         #[cfg(feature = "docker")]
         pub fn set_docker(&self, node: &str, runtime: Arc<coracle_runtime_docker::DockerRuntime>) {
             self.docker
@@ -126,7 +127,7 @@ mod wasm {
                 .insert(node.to_owned(), runtime);
         }
 
-        /// The folder of the Engine's images and containers, where that is known.
+        /// Returns the directory of the Engine's images and containers, if known.
         #[cfg(feature = "docker")]
         pub fn docker_root(&self) -> Option<std::path::PathBuf> {
             self.docker
@@ -136,8 +137,8 @@ mod wasm {
                 .find_map(|docker| docker.root())
         }
 
-        /// The images of Docker's store, which the nodes of a process share; none where it cannot
-        /// be asked.
+        /// Lists the images in Docker's store, which the nodes of a process share. The list is
+        /// empty if the Engine is unavailable.
         pub async fn list_containers(&self) -> Vec<ImageRecord> {
             #[cfg(feature = "docker")]
             {
@@ -163,7 +164,7 @@ mod wasm {
             Vec::new()
         }
 
-        /// Gives Docker's store an archive of images, and its image a name.
+        /// Loads an archive into Docker's store and names its image.
         pub async fn load(
             &self,
             name: &str,
@@ -188,7 +189,8 @@ mod wasm {
                     .map(docker_record)
                     .map_err(Status::bad_request)?;
                 for runtime in self.all() {
-                    // Nodes look for WebAssembly first, and the name is another image's now.
+                    // Nodes look for WebAssembly first, so an old module with this name would hide
+                    // the new image.
                     runtime.remove(name).map_err(|error| refused(&error))?;
                 }
                 Ok(loaded)
@@ -200,7 +202,7 @@ mod wasm {
             }
         }
 
-        /// A node is gone.
+        /// Removes a node that has stopped.
         pub(crate) fn forget(&self, node: &str) {
             #[cfg(feature = "docker")]
             self.docker
@@ -222,7 +224,7 @@ mod wasm {
                 .cloned()
         }
 
-        /// The stores of a node of this process, in the order in which the node looks for a name.
+        /// Returns the stores of a node of this process, in lookup order.
         pub fn stores(&self, node: &str) -> Vec<Arc<dyn Store>> {
             let wasm = self
                 .of_node(node)
@@ -366,7 +368,7 @@ mod wasm {
             created,
             ..
         } = image;
-        // The image's author chooses the date.
+        // The image's author controls this date, so it must not be able to overflow.
         let created =
             coracle_base::Timestamp::from_nanos(created.saturating_mul(1_000_000_000)).rfc3339();
         ImageRecord {
@@ -391,7 +393,7 @@ mod wasm {
         }
     }
 
-    /// Whether two names are of the same image, however they are written.
+    /// Returns whether two names refer to the same image, however they are spelled.
     fn is_same(a: &str, b: &str) -> bool {
         let canonical = |name: &str| canonical_image_name(name).ok();
         a == b || canonical(a).is_some_and(|name| canonical(b) == Some(name))
@@ -421,7 +423,7 @@ mod wasm {
         }
     }
 
-    /// An error with its causes, in one line.
+    /// Formats an error and its causes on one line.
     fn sentence(error: &dyn std::error::Error) -> String {
         let mut text = error.to_string();
         let mut source = error.source();
@@ -433,8 +435,8 @@ mod wasm {
         text
     }
 
-    /// The runtime of a node that keeps its state in this directory, or only its code in a cache,
-    /// and runs as many pods with such stacks.
+    /// Starts a node's WebAssembly runtime. It keeps its state in `directory`, or only its code in
+    /// `code_cache`, and is sized for `pods` pods with the given stack size.
     pub fn start(
         (directory, code_cache): (Option<&Path>, Option<PathBuf>),
         (pods, stack): (u32, Option<u64>),
@@ -451,7 +453,8 @@ mod wasm {
         let mut options = WasmOptions::default();
         options.state_dir = directory.map(|directory| directory.join("wasm"));
         options.code_cache = code_cache;
-        // Each pod may have a container and, at the same time, a request, a probe or a session.
+        // Each pod may need one instance for its container and another for a request, probe or
+        // session.
         options.max_instances = options.max_instances.max(pods.saturating_mul(2));
         options.stack_bytes = stack.unwrap_or(options.stack_bytes);
         options.placement = placement;
@@ -493,7 +496,7 @@ pub use wasm::Images;
 #[cfg(feature = "wasm")]
 pub use wasm::start as start_wasm;
 
-/// Without a runtime there is no store.
+/// A stub for builds without a runtime, which have no store.
 #[cfg(not(feature = "wasm"))]
 #[derive(Debug, Default)]
 pub struct Images;
@@ -534,7 +537,7 @@ impl Images {
     }
 }
 
-/// The image store of a data directory that no process uses.
+/// The image store of a data directory that no process is using.
 #[derive(Debug)]
 pub struct ImageDirectory {
     #[cfg(feature = "wasm")]
@@ -548,7 +551,7 @@ impl ImageDirectory {
     ///
     /// # Errors
     ///
-    /// When the directory cannot be used, or this build has no runtime that keeps images.
+    /// Fails if the directory is unusable, or if this build has no runtime that stores images.
     #[cfg(feature = "wasm")]
     pub fn open(data_dir: &std::path::Path) -> Result<Self, coracle_replica::Error> {
         let folder = data_dir.join("wasm").join("images");
@@ -570,18 +573,18 @@ impl ImageDirectory {
     ///
     /// # Errors
     ///
-    /// Always: this build has no runtime that keeps images.
+    /// Always fails, because this build has no runtime that stores images.
     #[cfg(not(feature = "wasm"))]
     pub fn open(_data_dir: &std::path::Path) -> Result<Self, coracle_replica::Error> {
         Err(no_store().into())
     }
 
-    /// Imports an image: a WebAssembly module or component, binary or text, or an OCI archive of
+    /// Imports a WebAssembly module or component in binary or text format, or an OCI archive of
     /// one.
     ///
     /// # Errors
     ///
-    /// When the name is invalid, the bytes are not WebAssembly, or the disk fails.
+    /// Fails if the name is invalid, the bytes are not WebAssembly, or a disk error occurs.
     pub fn import(&self, name: &str, bytes: &[u8]) -> Result<ImageRecord, coracle_replica::Error> {
         if is_for_docker(bytes) {
             return Err(no_docker(name).into());
@@ -599,11 +602,11 @@ impl ImageDirectory {
         }
     }
 
-    /// The details of an image.
+    /// Returns the details of an image.
     ///
     /// # Errors
     ///
-    /// When no image has this name, or it cannot be read.
+    /// Fails if no image has this name, or if it cannot be read.
     pub fn inspect(&self, name: &str) -> Result<ImageDetails, coracle_replica::Error> {
         #[cfg(feature = "wasm")]
         return Ok(wasm::details(
@@ -618,11 +621,11 @@ impl ImageDirectory {
         }
     }
 
-    /// The images, by name.
+    /// Lists the images by name.
     ///
     /// # Errors
     ///
-    /// When this build has no runtime that keeps images.
+    /// Fails if this build has no runtime that stores images.
     pub fn list(&self) -> Result<Vec<ImageRecord>, coracle_replica::Error> {
         #[cfg(feature = "wasm")]
         return Ok(self.store.list().into_iter().map(wasm::record).collect());
@@ -634,7 +637,7 @@ impl ImageDirectory {
     ///
     /// # Errors
     ///
-    /// When no image has this name, or the disk fails.
+    /// Fails if no image has this name, or if a disk error occurs.
     pub fn remove(&self, name: &str) -> Result<(), coracle_replica::Error> {
         #[cfg(feature = "wasm")]
         return Ok(wasm::removed(name, self.store.remove(name))?);
@@ -646,7 +649,7 @@ impl ImageDirectory {
     }
 }
 
-/// Why an archive is not taken in.
+/// Returns the error for a container archive when Docker is unavailable.
 fn no_docker(name: &str) -> Status {
     Status::bad_request(format!(
         "the file for image {name:?} is an archive of container images, which needs a cluster with Docker Engine"

@@ -1,8 +1,9 @@
-//! Guests' key-value store: their calls, answered from the newest view or written through the log.
+//! The guests' key-value store. Reads are served from the latest view, and writes go through the
+//! log.
 //!
-//! `coracle_key_value::Bucket` decides each call's effect. Reads wait until the view has every
-//! acknowledged write. Writes state their assumptions as preconditions. The writes of a
-//! ServiceAccount take turns and have a rate limit, so guests cannot monopolize the log.
+//! `coracle_key_value::Bucket` decides what each call does. Reads wait until the view includes
+//! every acknowledged write. Writes state their assumptions as preconditions. Each ServiceAccount
+//! has a concurrency limit and a rate limit for writes, so that guests cannot monopolize the log.
 
 pub mod pods;
 pub mod route;
@@ -22,19 +23,19 @@ use coracle_store::View;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-/// The writes of an account that a member has under way; others wait.
+/// The maximum number of writes in flight per ServiceAccount on a member. Further writes wait.
 const WRITES_MAX: usize = 32;
-/// The bytes of log that an account's writes on a member may take in a second, and at once after a
-/// pause; others wait. The watch window of all resources has 64 MiB.
+/// The rate and burst size, in bytes of log, of a ServiceAccount's writes on a member. Further
+/// writes wait. For comparison, the watch window of all resources holds 64 MiB.
 const BYTES_A_SECOND: f64 = 2.0 * 1024.0 * 1024.0;
 const BYTES_AT_ONCE: f64 = 8.0 * 1024.0 * 1024.0;
 
-/// The guests' key-value store, as the pods and clients of one member reach it.
+/// One member's access to the guests' key-value store.
 #[derive(Debug)]
 pub struct KeyValues {
     replica: Arc<Replica>,
     options: Arc<ServerOptions>,
-    /// The ServiceAccounts that write now, or wrote in the last seconds.
+    /// The ServiceAccounts that are writing or wrote in the last few seconds.
     accounts: Mutex<BTreeMap<(String, String), Arc<Account>>>,
 }
 
@@ -49,12 +50,13 @@ struct Account {
 struct State {
     /// The rows and bytes that these writes add.
     reserved: Rows,
-    /// The bytes that it may write, and when that was counted; below zero for those that wait.
+    /// The rate limiter's balance in bytes, as of `counted`. It is negative while writes are
+    /// waiting.
     room: f64,
     counted: Instant,
 }
 
-/// Room for a write that is under way.
+/// Quota that is reserved for a write in flight.
 #[derive(Debug)]
 struct Reserved<'a> {
     account: &'a Account,
@@ -70,11 +72,11 @@ impl KeyValues {
         }
     }
 
-    /// The account of a bucket. Those that have had nothing to write for a while are forgotten on
-    /// the way.
+    /// Returns the account of a bucket, and drops accounts that have been idle for a while.
     fn account(&self, bucket: &Bucket) -> Arc<Account> {
         let (namespace, name) = bucket.account();
         let mut accounts = self.accounts.lock().unwrap_or_else(PoisonError::into_inner);
+        // Dropping an account resets its rate limit, so keep it until the balance is full again.
         accounts.retain(|_, account| Arc::strong_count(account) > 1 || !account.is_rested());
         Arc::clone(
             accounts
@@ -112,7 +114,7 @@ impl Account {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether it may write as much as one that never wrote.
+    /// Returns whether the rate limiter's balance is full again.
     fn is_rested(&self) -> bool {
         let mut state = self.lock();
         state.count();
@@ -127,8 +129,8 @@ impl Account {
         Duration::from_secs_f64((-state.room / BYTES_A_SECOND).max(0.0))
     }
 
-    /// Prepares a call and reserves its growth, so that two concurrent writes cannot both take the
-    /// last room.
+    /// Prepares a call and reserves its growth, so that two concurrent writes cannot both use the
+    /// last of the quota.
     fn prepare(
         &self,
         options: &ServerOptions,
@@ -162,10 +164,10 @@ impl Drop for Reserved<'_> {
     }
 }
 
-/// Finds the bucket of a call in a view, or refuses the caller.
+/// Finds the bucket of a call in a view, or denies access.
 type Find<'a> = &'a (dyn Fn(&View) -> Result<Bucket, KeyValueError> + Sync);
 
-/// Answers a call from the replicated store.
+/// Serves a call from the replicated store.
 async fn answer(
     store: &KeyValues,
     find: Find<'_>,
@@ -194,8 +196,8 @@ async fn answer(
     answered.map_err(unanswered)?
 }
 
-/// The bucket, by a view that has everything that was acknowledged if an older one does not know
-/// it.
+/// Finds the bucket. If access is denied, the view may be stale, so this catches up with all
+/// acknowledged writes and tries again.
 async fn bucket_of(store: &KeyValues, find: Find<'_>) -> Result<Bucket, KeyValueError> {
     match find(&store.replica.view()) {
         Err(KeyValueError::AccessDenied) => {
@@ -221,7 +223,7 @@ async fn read(
     }
 }
 
-/// A call that writes, with the room that it has reserved in its account.
+/// A write call, with the quota that it has reserved in its account.
 struct PendingWrite<'a> {
     options: &'a ServerOptions,
     account: &'a Account,
@@ -247,7 +249,8 @@ impl Writer for PendingWrite<'_> {
     }
 }
 
-/// The cluster did not answer: of a write it is not known whether it was done.
+/// Converts the error for a call that the cluster did not answer. A write may or may not have
+/// happened.
 fn unanswered(status: Status) -> KeyValueError {
     KeyValueError::Other(status.message)
 }

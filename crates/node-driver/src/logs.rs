@@ -1,8 +1,9 @@
-//! Container logs: the current instance, the first one that failed, and the last five that ended,
-//! each bounded.
+//! Container logs. The store keeps the current instance, the first that failed and the last five
+//! that terminated, each up to a size limit.
 //!
 //! With a directory, the store also appends each line to a file and reads it back after a restart.
-//! The format is CRI's: `<time> <stream> <F|P> <text>`. This module decides nothing about pods.
+//! Files use the CRI format: `<time> <stream> <F|P> <text>`. This module makes no decisions about
+//! pods.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs::{self, File, OpenOptions};
@@ -22,26 +23,27 @@ mod query;
 
 pub use query::{Instance, LogQuery};
 
-/// Bytes of one instance's log that are kept, as they are in its file; older lines go first.
-/// Kubernetes' default is 10 MiB of file.
+/// The maximum size of one instance's log, measured as in its file. The oldest lines are dropped
+/// first. Kubernetes' default is 10 MiB per file.
 const INSTANCE_BYTES_MAX: usize = 1 << 20;
-/// A line's overhead in the file, and roughly in memory. It counts because a guest may write only
-/// newlines.
+/// A line's overhead in the file, and roughly in memory. It counts toward the limit, because a
+/// guest may write nothing but newlines.
 const HEAD_BYTES: usize = 41;
-/// Ended instances whose logs are kept, beside the first that failed.
+/// The number of terminated instances whose logs are kept, in addition to the first that failed.
 const ENDED_KEPT: usize = 5;
-/// The longest line. The store splits longer ones, as container runtimes do.
+/// The maximum length of a line. The store splits longer ones, as container runtimes do.
 const LINE_BYTES_MAX: usize = 16 << 10;
-/// The files that stay open between writes. A node may run more containers than it may have open
-/// files.
+/// The maximum number of files that stay open between writes. A node may run more containers than
+/// its open-file limit allows.
 const OPEN_FILES_MAX: usize = 16;
 
-/// A line, or the part of one that was cut.
+/// A line, or one part of a line that was split.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Line {
     pub(crate) at: Timestamp,
     pub(crate) stream: LogStream,
-    /// With its newline, unless it was cut or the container ended in the middle of it.
+    /// The text includes its newline, unless the line was split or the container exited in the
+    /// middle of it.
     pub(crate) text: Bytes,
 }
 
@@ -51,28 +53,28 @@ struct InstanceLog {
     lines: VecDeque<Line>,
     /// The bytes of all lines, with their prefixes.
     bytes: usize,
-    /// The number of the first line that is kept: how many were dropped before.
+    /// The number of the first retained line, which is also the number of dropped lines.
     first: u64,
-    /// Lines that are not whole yet, by stream.
+    /// Incomplete lines, by stream.
     unfinished: BTreeMap<u8, (Timestamp, Vec<u8>)>,
     ended: bool,
     failed: bool,
-    /// The state of the file: the total number of lines saved, and whether the instance had ended.
-    /// `None`: there is no file.
+    /// The total number of lines saved to the file, and whether the instance had terminated by
+    /// then. `None` if there is no file.
     saved: Option<(u64, bool)>,
-    /// How long the file is.
+    /// The length of the file.
     written: usize,
-    /// Whether a failure to save it was reported.
+    /// Whether a failure to save the log has been reported.
     has_warned: bool,
-    /// Announces each change: the total number of lines, and whether the instance has ended.
+    /// Publishes the total number of lines, and whether the instance has terminated.
     changes: watch::Sender<(u64, bool)>,
 }
 
-/// The instances of one container by number. Most containers have one, and a node of the map has
-/// room for eleven.
+/// The instances of one container, by number. They are boxed because most containers have only one,
+/// while a B-tree node reserves room for eleven.
 type Instances = BTreeMap<u32, Box<InstanceLog>>;
 
-/// The instances of one container, under their own lock. So a slow disk blocks only that
+/// The instances of one container under their own lock, so that a slow disk only blocks that
 /// container's writer.
 type Shared = Arc<Mutex<Instances>>;
 
@@ -81,16 +83,18 @@ type Shared = Arc<Mutex<Instances>>;
 pub struct LogStore {
     directory: OnceLock<PathBuf>,
     containers: Mutex<BTreeMap<(Uid, String), Shared>>,
-    /// The pods whose objects are there: their logs stay, even when nothing of them runs any more.
+    /// The pods that still exist in the API. Their logs are kept even after all their containers
+    /// have stopped.
     pods: Mutex<BTreeSet<Uid>>,
-    /// The files of the running instances that wrote last, the latest at the back.
+    /// The open files of the running instances that wrote most recently, with the latest at the
+    /// back.
     open: Mutex<VecDeque<(ContainerId, File)>>,
-    /// Folders of pods that are gone, each until it is removed.
+    /// The directories of deleted pods that are queued for removal.
     gone: Arc<Mutex<VecDeque<PathBuf>>>,
 }
 
 impl LogStore {
-    /// Keeps logs in this directory too, and reads the existing ones.
+    /// Also stores logs in this directory, and loads the ones that are already there.
     pub fn keep_in(&self, directory: &Path) -> Result<(), Error> {
         fs::create_dir_all(directory).map_err(|source| Error::file("create", directory, source))?;
         let found = load(directory).map_err(|source| Error::file("read", directory, source))?;
@@ -108,7 +112,7 @@ impl LogStore {
         self.change(id, |_| ());
     }
 
-    /// Changes the log of an instance, and its file with it.
+    /// Modifies an instance's log, updates its file and notifies followers.
     fn change(&self, id: &ContainerId, change: impl FnOnce(&mut InstanceLog)) {
         let shared = Shared::clone(
             lock(&self.containers)
@@ -124,7 +128,7 @@ impl LogStore {
         log.tell();
     }
 
-    /// Brings the file up to date. If it does not open, the next change tries again.
+    /// Brings the file up to date. If it cannot be opened, the next change retries.
     fn save(&self, directory: &Path, id: &ContainerId, log: &mut InstanceLog) {
         if log.saved == Some((log.count(), log.ended)) {
             return;
@@ -151,7 +155,7 @@ impl LogStore {
                 return;
             }
         };
-        // Many containers write nothing after their start.
+        // Do not keep a new file open, because many containers write nothing after they start.
         if is_new || log.ended {
             return;
         }
@@ -162,7 +166,7 @@ impl LogStore {
             files.pop_front()
         };
         files.push_back((owner, file));
-        // Closing a file may wait for the disk.
+        // Release the lock first, because closing a file may block on the disk.
         drop(files);
         drop(oldest);
     }
@@ -172,7 +176,7 @@ impl LogStore {
         self.change(id, |log| log.ended = false);
     }
 
-    /// When the last thing was written that is kept of one of an instance's outputs.
+    /// Returns the time of the last retained output on one of an instance's streams.
     pub(crate) fn written_until(&self, id: &ContainerId, stream: LogStream) -> Option<Timestamp> {
         let shared = self.instances(&id.pod, &id.container)?;
         let instances = lock(&shared);
@@ -205,7 +209,7 @@ impl LogStore {
         });
     }
 
-    /// Marks a container as ended. The store keeps its log for a while.
+    /// Marks a container as terminated. The store keeps its log for a while.
     pub(crate) fn ended(&self, id: &ContainerId, failed: bool) {
         self.change(id, |log| log.end(failed));
         let Some(shared) = self.instances(&id.pod, &id.container) else {
@@ -224,8 +228,8 @@ impl LogStore {
         }
     }
 
-    /// The end of an instance's log: whole lines, at most `lines` and `bytes` together, or the end
-    /// of a longer last one.
+    /// Returns the last whole lines of an instance's log, up to `lines` lines and `bytes` bytes. If
+    /// the last line alone is too long, returns its end.
     pub(crate) fn tail(&self, id: &ContainerId, lines: usize, bytes: usize) -> Option<String> {
         let shared = self.instances(&id.pod, &id.container)?;
         let instances = lock(&shared);
@@ -248,7 +252,7 @@ impl LogStore {
         Some(String::from_utf8_lossy(&tail).into_owned()).filter(|tail| !tail.is_empty())
     }
 
-    /// Notes that a pod's object exists.
+    /// Records that a pod exists in the API.
     pub(crate) fn pod_exists(&self, pod: &Uid) {
         lock(&self.pods).insert(pod.clone());
     }
@@ -259,8 +263,8 @@ impl LogStore {
         self.remove(pod);
     }
 
-    /// Nothing of a pod runs any more. The logs of one that has ended can be read until its object
-    /// is deleted.
+    /// Records that a pod's sandbox is gone. The logs of a terminated pod stay readable until the
+    /// pod is deleted.
     pub(crate) fn sandbox_removed(&self, pod: &Uid) {
         if !lock(&self.pods).contains(pod) {
             self.remove(pod);
@@ -282,8 +286,9 @@ impl LogStore {
         }
     }
 
-    /// Removing a folder may take milliseconds, and all node agents wait for this call. So a
-    /// background task removes folders in order. The next process removes any leftovers (`synced`).
+    /// Removes a pod's logs. Deleting a directory may take milliseconds and all node agents wait
+    /// for this call, so a background task deletes them in order. The next process removes any
+    /// leftovers in `synced`.
     fn remove(&self, pod: &Uid) {
         lock(&self.containers).retain(|(uid, _), _| uid != pod);
         lock(&self.open).retain(|(id, _)| id.pod != *pod);
@@ -293,7 +298,7 @@ impl LogStore {
         let mut gone = lock(&self.gone);
         gone.push_back(directory.join(pod.as_str()));
         if gone.len() > 1 {
-            // The task that removes the first folder continues with the others.
+            // A task is already running, and will remove this directory too.
             return;
         }
         drop(gone);
@@ -321,12 +326,12 @@ fn report_removal(removed: std::io::Result<()>) {
     }
 }
 
-/// Removes folders until none is left.
+/// Removes queued directories until none are left.
 fn remove_all(gone: &Mutex<VecDeque<PathBuf>>) {
     let mut next = lock(gone).front().cloned();
     while let Some(folder) = next {
         report_removal(fs::remove_dir_all(folder));
-        // Both steps hold one lock. A caller between them would start a second task.
+        // Pop and peek under one lock, or a caller in between would start a second task.
         let mut left = lock(gone);
         left.pop_front();
         next = left.front().cloned();
@@ -360,10 +365,10 @@ impl InstanceLog {
             .unfinished
             .remove(&(stream as u8))
             .unwrap_or((at, Vec::new()));
-        // Where the next newline may be.
+        // The buffered part has no newline, so search only the new bytes.
         let mut from = written.len();
         written.extend_from_slice(bytes);
-        // Its lines share it: a write may have tens of thousands.
+        // The lines share one buffer, because a single write may contain tens of thousands.
         let mut rest = Bytes::from(written);
         while !rest.is_empty() {
             let new = &rest[from..rest.len().min(LINE_BYTES_MAX)];
@@ -382,6 +387,7 @@ impl InstanceLog {
                 text: rest.split_to(length),
             });
             from = 0;
+            // The parts of a split line all keep the time at which the line began.
             if end.is_some() {
                 began = at;
             }
@@ -394,7 +400,7 @@ impl InstanceLog {
         self.failed = failed;
     }
 
-    /// Nothing follows in the lines that are not whole.
+    /// Flushes the incomplete lines, because no more output will follow.
     fn finish_lines(&mut self) {
         for (stream, (at, line)) in std::mem::take(&mut self.unfinished) {
             let stream = if stream == LogStream::Stdout as u8 {
@@ -422,13 +428,13 @@ impl InstanceLog {
         }
     }
 
-    /// How many lines there ever were.
+    /// Returns the total number of lines, including dropped ones.
     fn count(&self) -> u64 {
         self.first + self.lines.len() as u64
     }
 
-    /// Appends the new lines to the file. At twice the bound, rewrites the file with the retained
-    /// lines.
+    /// Appends the new lines to the file. At twice the size limit, rewrites the file with only the
+    /// retained lines.
     fn save(&mut self, file: &mut File) -> std::io::Result<()> {
         let count = self.count();
         let (saved, _) = self.saved.unwrap_or_default();
@@ -442,13 +448,14 @@ impl InstanceLog {
             self.written = 0;
         }
         self.saved = Some((count, self.ended));
-        // A piece of it may have been written: that file is not gone on with.
+        // A failed write may be partial. `usize::MAX` then makes the next save rewrite the file.
         let from = std::mem::replace(&mut self.written, usize::MAX);
         self.written = write(file, from, &out)?;
         Ok(())
     }
 
-    /// The lines from one on as they are in the file, and how it ended.
+    /// Encodes the lines starting at `from` in the file format, followed by an end marker if the
+    /// instance has terminated.
     fn encode(&self, from: usize) -> Vec<u8> {
         let lines = self.lines.range(from..);
         let mut out =
@@ -469,7 +476,8 @@ impl InstanceLog {
             }
         }
         if self.ended {
-            // A line that no container can write: its stream has another name.
+            // A container cannot forge this marker, because its stream is neither stdout nor
+            // stderr.
             let how = if self.failed { "failed" } else { "done" };
             out.extend_from_slice(
                 format!("{} end F {how}\n", Timestamp::EPOCH.rfc3339_nano()).as_bytes(),
@@ -483,7 +491,8 @@ impl InstanceLog {
     }
 }
 
-/// Which ended instances need not be kept: all but the last five and the first that failed.
+/// Returns the terminated instances that can be dropped: all but the last five and the first that
+/// failed.
 fn forgettable(instances: &Instances) -> Vec<u32> {
     let ended: Vec<u32> = instances
         .iter()
@@ -509,7 +518,8 @@ fn path(directory: &Path, id: &ContainerId) -> PathBuf {
         .join(format!("{}.log", id.instance))
 }
 
-/// The file of an instance. One that is gone was removed with its pod, and is not made again.
+/// Opens an instance's file. If it is missing and not new, it was removed with its pod and is not
+/// recreated.
 fn open(path: &Path, is_new: bool) -> std::io::Result<File> {
     if let Some(folder) = path.parent().filter(|_| is_new) {
         fs::create_dir_all(folder)?;
@@ -552,7 +562,7 @@ fn load(directory: &Path) -> std::io::Result<BTreeMap<(Uid, String), Instances>>
     let mut found: BTreeMap<(Uid, String), Instances> = BTreeMap::new();
     for pod in fs::read_dir(directory)? {
         let pod = pod?;
-        // Old output is no reason to refuse a start.
+        // Unreadable old logs must not prevent startup.
         if let Err(error) = load_pod(&pod, &mut found) {
             tracing::warn!(path = %pod.path().display(), %error, "the earlier logs of a pod cannot be read; delete them");
         }
@@ -588,7 +598,7 @@ fn load_pod(
     Ok(())
 }
 
-/// An instance of before the process was started again: it has ended, one way or another.
+/// Loads an instance from before the process restarted. It counts as terminated, however it ended.
 fn load_instance(path: &Path) -> std::io::Result<InstanceLog> {
     let mut log = InstanceLog::default();
     let mut tells_end = false;
@@ -597,8 +607,8 @@ fn load_instance(path: &Path) -> std::io::Result<InstanceLog> {
     loop {
         line.clear();
         file.read_until(b'\n', &mut line)?;
-        // A full disk or a power cut can leave a last line without its newline. The next write goes
-        // over it.
+        // A full disk or a power failure can leave the last line without its newline. The next
+        // write overwrites it.
         let Some(line) = line.strip_suffix(b"\n") else {
             break;
         };

@@ -1,7 +1,7 @@
-//! The nodes of a member: one loop steps their [`NodeSet`].
+//! The nodes of a member, driven by one loop that steps their [`NodeSet`].
 //!
-//! The set decides. This loop only carries its outputs to runtimes, the API server and the brain,
-//! and brings answers back.
+//! The set makes all decisions. This loop only delivers its outputs to the runtimes, the API server
+//! and the control loop, and feeds the results back.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -44,7 +44,7 @@ pub use runtimes::Part;
 #[cfg(feature = "docker")]
 pub use runtimes::Runtimes;
 
-/// Gives other parts of the process each node's runtime, by the node's name.
+/// Lets other parts of the process look up each node's runtime by node name.
 #[derive(Debug, Default)]
 pub struct Nodes {
     runtimes: RwLock<BTreeMap<String, Arc<dyn Runtime>>>,
@@ -53,7 +53,7 @@ pub struct Nodes {
     pub usage: Book,
     pub images: Arc<ImageNodes>,
     pub volumes: Arc<VolumeNodes>,
-    /// Where calls of exports find their pods.
+    /// The runtimes that calls to component exports are routed to.
     #[cfg(feature = "wasm")]
     pub libraries: Arc<crate::component::Libraries>,
 }
@@ -68,7 +68,7 @@ impl Nodes {
             .cloned()
     }
 
-    /// The node and pod that have an address.
+    /// Returns the node and pod that own an address.
     pub fn pod_at(&self, address: std::net::IpAddr) -> Option<(String, Uid)> {
         self.routes
             .read()
@@ -77,7 +77,7 @@ impl Nodes {
             .cloned()
     }
 
-    /// The address of a pod of this process, from before its containers start.
+    /// Returns the address of a pod in this process. It is known before the pod's containers start.
     pub fn address_of(&self, pod: &Uid) -> Option<std::net::IpAddr> {
         let routes = self
             .routes
@@ -129,13 +129,13 @@ impl Nodes {
     }
 }
 
-/// A message to the loop. The agents' requests bound the queue: every command has one answer, and a
-/// container ends once.
+/// A message to the loop. The queue needs no limit of its own, because every command has one
+/// response and a container exits only once.
 #[derive(Debug)]
 pub enum News {
     /// A node joins the loop.
     Join(Box<Joining>),
-    /// An input of the set.
+    /// An input for the set.
     Input(NodeSetInput),
 }
 
@@ -146,7 +146,7 @@ impl News {
     }
 }
 
-/// A node with a real runtime, which answers through its [`Host`].
+/// A node with a real runtime, which reports back through its [`Host`].
 #[derive(Debug)]
 pub struct Joining {
     pub agent: NodeAgent,
@@ -159,18 +159,19 @@ pub struct Joining {
 struct RealNode {
     runtime: Arc<dyn Runtime>,
     keeper: Option<Keeper>,
-    /// The write of the latest checkpoint.
+    /// The task that writes the latest checkpoint.
     saving: Option<JoinHandle<()>>,
 }
 
-/// The loop.
+/// The loop that drives a member's nodes.
 #[derive(Debug)]
 pub struct NodeLoop {
     set: NodeSet,
     news: mpsc::UnboundedReceiver<News>,
     /// The address at which other machines reach the real nodes.
     address: watch::Receiver<Option<IpAddr>>,
-    /// The real nodes that wait for a current view. Meanwhile each runs the pods of its checkpoint.
+    /// The real nodes that are waiting for a current view. Until then, each runs the pods from its
+    /// checkpoint.
     unlisted: Vec<Arc<str>>,
     effects: Effects,
 }
@@ -192,7 +193,7 @@ pub trait MemberApi: std::fmt::Debug + Send + Sync {
     /// A new random number generator, derived from the member's seed.
     fn fork_rng(&self) -> Rng;
 
-    /// Answers a node's request to the Kubernetes API.
+    /// Handles a node's request to the Kubernetes API.
     fn respond(&self, request: Request) -> BoxFuture<'_, Response>;
 }
 
@@ -210,7 +211,7 @@ struct Effects {
 }
 
 impl NodeLoop {
-    /// A loop without nodes, and its queue: they come by [`News::Join`].
+    /// Creates a loop without nodes, and the sender for its queue. Add nodes with [`News::Join`].
     pub fn new(
         member: MemberId,
         api: Arc<dyn MemberApi>,
@@ -254,13 +255,14 @@ impl NodeLoop {
             },
         ) in std::mem::take(&mut self.effects.real)
         {
+            // Let an earlier write finish, so that it cannot replace the final checkpoint.
             if let Some(saving) = saving {
                 let _ = saving.await;
             }
-            // A pod of the last second would otherwise lack its token, and could not start without
-            // a majority.
+            // Without a final checkpoint, a pod created in the last second would lack its token and
+            // could not start without quorum.
             if let Some((keeper, checkpoint)) = keeper.zip(self.set.final_checkpoint(now, &name)) {
-                // The keeper logs a failure.
+                // The keeper logs any failure.
                 let _ = keeper.save(checkpoint).await;
             }
             runtime.shutdown().await;
@@ -282,7 +284,7 @@ impl NodeLoop {
         self.follow();
         loop {
             if self.set.adopts_next() {
-                // A new leader adopts all fake nodes, and must serve clients between them.
+                // A new leader adopts all fake nodes, and must keep serving clients in between.
                 tokio::task::yield_now().await;
             }
             if self.set.wants_view() {
@@ -310,7 +312,7 @@ impl NodeLoop {
         }
     }
 
-    /// Passes on what the brain has published.
+    /// Feeds the set the state that the control loop has published.
     fn follow(&mut self) {
         let replica = self.effects.api.replica();
         let input = NodeSetInput::View {
@@ -354,7 +356,7 @@ impl NodeLoop {
         self.list();
     }
 
-    /// The machine has another address.
+    /// Notifies the real nodes that the machine's address has changed.
     fn move_to(&mut self, address: Option<IpAddr>) {
         let Some(address) = address else { return };
         self.tell_real_nodes(|| Input::AddressChanged(address));
@@ -374,7 +376,8 @@ impl NodeLoop {
 }
 
 impl Effects {
-    /// Passes a command on. Before a pull, the node gets the cluster's imported image of that name.
+    /// Forwards a command to a node's runtime. Before a pull, it fetches the cluster's imported
+    /// image of that name.
     fn command(&self, node: Arc<str>, command: RuntimeCommand) {
         let runtime = Arc::clone(&self.real[&node].runtime);
         let RuntimeCommand::PullImage { pull, image, .. } = &command else {
@@ -450,8 +453,7 @@ impl Effects {
                 if let Some(heartbeat) = heartbeat {
                     self.metrics.heartbeat(&node, &heartbeat);
                     let is_real = self.real.contains_key(&node);
-                    // A fake node is measured where its pods' annotations say that they use
-                    // something.
+                    // A fake node is only measured if its pods' annotations declare some usage.
                     if is_real || !heartbeat.usage.is_empty() || api.nodes().usage.has(&node) {
                         let machine = if is_real && !api.replica().clock.is_virtual() {
                             usage::machine()
@@ -463,7 +465,7 @@ impl Effects {
                             .record(&node, api.replica().now(), &heartbeat, machine);
                     }
                 }
-                // A full queue loses a heartbeat, not the node: the next comes in ten seconds.
+                // If the queue is full, drop the heartbeat. The next one follows in ten seconds.
                 api.replica()
                     .brain
                     .try_send(coracle_engine::Input::Heartbeat(node.to_string()));

@@ -1,6 +1,6 @@
 //! Registry settings: a file in the format of k3s' `registries.yaml`.
 //!
-//! The reader refuses unsupported settings instead of ignoring them.
+//! Unsupported settings are rejected instead of ignored.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -21,7 +21,7 @@ pub use client::push_image;
 #[cfg(feature = "registry")]
 pub(crate) use client::user_logins;
 
-/// The mirrors, logins and certificate authorities for registries.
+/// The mirrors, credentials and CAs for registries.
 ///
 /// ```
 /// # let temporary = tempfile::tempdir()?;
@@ -34,7 +34,7 @@ pub(crate) use client::user_logins;
 #[derive(Clone, Debug, Default)]
 pub struct Registries(pub coracle_images::Registries);
 
-/// The file.
+/// The contents of the file.
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 struct File {
@@ -66,7 +66,7 @@ struct Auth {
     identity_token: String,
 }
 
-/// It holds a password.
+/// Omits the password and tokens.
 impl std::fmt::Debug for Auth {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Auth")
@@ -90,8 +90,8 @@ impl Registries {
     ///
     /// # Errors
     ///
-    /// When the file is unreadable, or has an unknown key or a malformed value, or names a
-    /// certificate that cannot be used.
+    /// Fails if the file is unreadable, has an unknown key or a malformed value, or names an
+    /// unusable certificate.
     pub fn read(path: &Path) -> Result<Self, Error> {
         let invalid = |why: String| {
             Error::new(

@@ -1,5 +1,5 @@
 //! The resource usage of this process's nodes: the last two readings of each, and the rates between
-//! them. It measures the machine, and decides nothing.
+//! them. This module only measures, and makes no decisions.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -19,10 +19,10 @@ pub struct Book {
     nodes: Mutex<BTreeMap<String, Readings>>,
 }
 
-/// A node's.
+/// The readings of one node.
 #[derive(Debug)]
 struct Readings {
-    /// When the next reading of its containers was asked for.
+    /// When the next reading of the node's containers was requested.
     asked: Now,
     last: Option<Reading>,
     rates: Option<NodeUsage>,
@@ -33,8 +33,8 @@ struct Reading {
     at: Now,
     machine: Option<Usage>,
     containers: BTreeMap<String, Usage>,
-    /// For each pod with a running container, the nanoseconds of its ended ones. Prometheus takes a
-    /// falling sum for a new start.
+    /// For each pod with a running container, the CPU nanoseconds of its terminated containers.
+    /// Without these the pod's total would fall, which Prometheus treats as a counter reset.
     ended: BTreeMap<String, u64>,
 }
 
@@ -52,6 +52,8 @@ impl Reading {
                 .or_default();
             *sum = sum.saturating_add(usage.cpu_nanos);
         }
+        // Container IDs start with the pod's UID, so this keeps the pods that still have a
+        // container.
         ended.retain(|pod, _| {
             next.range(pod.clone()..)
                 .next()
@@ -105,12 +107,12 @@ impl Book {
         readings.last = Some(reading);
     }
 
-    /// Whether a node was measured before.
+    /// Returns whether a node has been measured before.
     pub(crate) fn has(&self, node: &str) -> bool {
         self.nodes().contains_key(node)
     }
 
-    /// A node is gone.
+    /// Drops the readings of a node that has stopped.
     pub(crate) fn forget(&self, node: &str) {
         self.nodes().remove(node);
     }
@@ -137,7 +139,7 @@ fn rates(node: &str, last: &Reading, now: &Reading) -> Option<NodeUsage> {
         .containers
         .iter()
         .filter_map(|(id, after)| {
-            // A restarted container has another id, and counts from zero.
+            // A restarted container has a new ID and counts from zero, so it has no rate yet.
             let (pod, name) = pod_and_name(id)?;
             let rates = between(last.containers.get(id)?, after);
             Some(ContainerRates {
@@ -169,7 +171,7 @@ fn rates(node: &str, last: &Reading, now: &Reading) -> Option<NodeUsage> {
     })
 }
 
-/// The first two parts of `<pod>/<container>/<instance>`.
+/// Extracts the pod and container from `<pod>/<container>/<instance>`.
 fn pod_and_name(id: &str) -> Option<(&str, &str)> {
     id.rsplit_once('/')?.0.rsplit_once('/')
 }
@@ -179,8 +181,8 @@ fn a_second(nanos: u64, window: Duration) -> u64 {
     u64::try_from(rate).unwrap_or(u64::MAX)
 }
 
-/// The machine's CPU time, and its used memory without reclaimable pages. `None` if the system does
-/// not report them.
+/// Returns the machine's CPU time and its used memory, excluding reclaimable pages. Returns `None`
+/// if the OS does not report them.
 pub(crate) fn machine() -> Option<Usage> {
     let memory = machine::memory()?;
     let memory_bytes = memory.capacity.saturating_sub(memory.available);

@@ -1,5 +1,5 @@
-//! The disk and network work for a node's local volumes, as the pure [`VolumeFolders`] and
-//! [`VolumeMoves`] ask for it.
+//! The disk and network I/O for a node's local volumes, as requested by the pure [`VolumeFolders`]
+//! and [`VolumeMoves`].
 
 pub(crate) mod archive;
 
@@ -23,21 +23,22 @@ use tempfile::TempDir;
 
 use crate::claims::{self, VOLUMES};
 
-/// The folders of a data directory for files on their way into a volume, for the archives of
-/// restores, and for the marks of the volumes that `snapshot restore` has made.
+/// The subdirectory of a data directory in which files are staged before they become a volume.
 pub(crate) const STAGING: &str = "volumes-staging";
+/// The subdirectory for the archives that are uploaded for restores.
 const UPLOADS: &str = "volumes-uploads";
+/// The subdirectory with a marker for each volume that `snapshot restore` created.
 const RESTORED: &str = "volumes-restored";
 
-/// How long an abandoned upload stays. The next upload or start removes it after that.
+/// How long an abandoned upload is kept. After that, the next upload or start removes it.
 const UPLOAD_KEPT: Duration = Duration::from_hours(24);
 
-/// The folders of this process's nodes, by the nodes' names.
+/// The volume directories of this process's nodes, by node name.
 #[derive(Debug, Default)]
 pub struct VolumeNodes(RwLock<BTreeMap<String, Arc<Folders>>>);
 
-/// One member's access to the files of the cluster's local volumes. Each error is the reason of a
-/// failure.
+/// One member's access to the files of the cluster's local volumes. Errors are human-readable
+/// reasons.
 #[derive(Clone, Debug)]
 pub struct Volumes {
     pub link: Link,
@@ -150,7 +151,7 @@ impl Volumes {
         found.ok_or_else(|| format!("no running member keeps the volumes of node {node:?}"))
     }
 
-    /// The archive of a volume's files on its node.
+    /// Streams an archive of a volume's files from its node.
     pub async fn files(&self, node: &str, name: &str) -> Result<Chunks, String> {
         if self.link.remote.has(node) {
             let volume = TransferParameters {
@@ -161,6 +162,7 @@ impl Volumes {
             return self.link.ask(node, ReadVolume, &volume, Bytes::new()).await;
         }
         let folders = self.folders(node)?;
+        // Catch up first, because this member's view may not have the volume's latest state yet.
         self.link.catch_up().await?;
         let controller = VolumeFolders {
             node: node.to_owned(),
@@ -179,7 +181,7 @@ impl Volumes {
         }))
     }
 
-    /// Writes a piece of a restore's archive on a node. The pieces come in order.
+    /// Writes a chunk of a restore's archive on a node. Chunks must arrive in order.
     pub async fn upload(
         &self,
         node: &str,
@@ -219,7 +221,7 @@ impl Volumes {
                     "an earlier piece is missing, or the archive is too large",
                 ));
             }
-            // The node verifies the whole archive later, so a piece need not be durable.
+            // The node verifies the whole archive later, so a chunk need not be durable.
             file.seek(SeekFrom::Start(offset))
                 .and_then(|_| file.write_all(&piece))
                 .inspect_err(|_| drop(remove_durably(&path)))
@@ -229,6 +231,7 @@ impl Volumes {
 }
 
 fn upload_file(root: &Path, id: &str) -> Result<PathBuf, String> {
+    // The ID becomes a file name, so it must not contain path syntax.
     let is_valid =
         (1..=64).contains(&id.len()) && id.bytes().all(|byte| byte.is_ascii_alphanumeric());
     is_valid
@@ -236,7 +239,7 @@ fn upload_file(root: &Path, id: &str) -> Result<PathBuf, String> {
         .ok_or_else(|| "an upload's id has 1 to 64 letters and digits".into())
 }
 
-/// A failed removal only wastes space.
+/// Removes abandoned uploads. Errors are ignored, because they only waste space.
 fn remove_old_uploads(root: &Path) {
     for upload in fs::read_dir(root.join(UPLOADS))
         .into_iter()
@@ -250,14 +253,13 @@ fn remove_old_uploads(root: &Path) {
     }
 }
 
-/// Makes the next node that starts in a data directory take a volume over, whichever node the
-/// volume names.
+/// Marks a volume so that the next node to start in this data directory takes it over, whichever
+/// node the volume names.
 pub fn mark_restored(root: &Path, volume: &str) -> io::Result<()> {
     coracle_disk::write_file(&root.join(RESTORED).join(volume), &[])
 }
 
-/// Removes what an earlier process left of its moves, and returns the names of the restored
-/// volumes.
+/// Cleans up after an earlier process's moves, and returns the names of the restored volumes.
 fn after_start(root: &Path) -> BTreeSet<String> {
     remove_old_uploads(root);
     if let Err(error) = remove_dir(&root.join(STAGING)) {
@@ -272,8 +274,8 @@ fn after_start(root: &Path) -> BTreeSet<String> {
         .collect()
 }
 
-/// Makes the staged files a volume's folder, durably. Earlier files may be the only copy of
-/// something, so their folder gets another name.
+/// Durably moves the staged files into place as a volume's directory. Existing files may be the
+/// only copy of something, so their directory is renamed instead of deleted.
 pub(crate) fn install(staging: &Path, folder: &Path) -> io::Result<()> {
     folder.parent().map_or(Ok(()), create_private_dir)?;
     let now = SystemTime::UNIX_EPOCH
@@ -297,12 +299,12 @@ pub(crate) fn install(staging: &Path, folder: &Path) -> io::Result<()> {
     moved
 }
 
-/// The folders of one node.
+/// The volume directories of one node.
 #[derive(Debug)]
 pub struct Folders {
     /// The member's data directory.
     directory: Option<PathBuf>,
-    /// Stands in for it in a cluster that keeps nothing, from the first volume on.
+    /// Replaces the data directory in an in-memory cluster. It is created with the first volume.
     temporary: OnceLock<TempDir>,
     #[cfg(feature = "docker")]
     docker: Option<PathBuf>,
@@ -368,7 +370,7 @@ impl Folders {
         let Err(error) = blocking(move || remove_dir(&path)).await else {
             return Ok(());
         };
-        // Containers write as any user, and only the Engine may remove such files.
+        // Containers can write as any user, and then only the Engine can remove their files.
         #[cfg(feature = "docker")]
         if let Some(socket) = self
             .docker
@@ -383,8 +385,8 @@ impl Folders {
     }
 }
 
-/// Makes a folder durably. Every user of a container may write to it, while its parent keeps the
-/// machine's users out.
+/// Durably creates a volume's directory. Any user in a container may write to it, while its private
+/// parent keeps the machine's other users out.
 fn make(folder: &Path) -> io::Result<()> {
     folder.parent().map_or(Ok(()), create_private_dir)?;
     create_private_dir(folder)?;

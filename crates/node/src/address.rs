@@ -1,12 +1,13 @@
-//! Pod addresses out of the node's range.
+//! Allocates pod IP addresses from the node's range.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 
 use coracle_runtime::RuntimeKind;
 
-/// Allocates one half of a range: the upper for Wasm pods, the lower for containers. The least
-/// recently used address goes first, so a released address does not at once mean another pod.
+/// Allocates from one half of a range: the upper half for Wasm pods, the lower for containers.
+/// Addresses are handed out round-robin, so a released address is not immediately reused for
+/// another pod.
 #[derive(Clone, Debug)]
 pub(crate) struct AddressPool {
     first: u32,
@@ -16,15 +17,15 @@ pub(crate) struct AddressPool {
 }
 
 impl AddressPool {
-    /// The pool of the upper half of a range; the last address of it is left out, as a broadcast
-    /// address.
+    /// Creates the pool for the upper half of a range, excluding the broadcast address.
     pub(crate) fn upper(range: (Ipv4Addr, u8)) -> Self {
         let (base, size) = base_and_size(range);
         Self::between(base + size / 2, base + size - 2)
     }
 
-    /// The pool of the lower half: without its network address, the bridge's own behind it, and its
-    /// broadcast address. A range of fewer than 16 addresses has none.
+    /// Creates the pool for the lower half, excluding its network address, the bridge's address
+    /// after that, and its broadcast address. The pool is empty if the range has fewer than 16
+    /// addresses.
     pub(crate) fn lower(range: (Ipv4Addr, u8)) -> Self {
         let (base, size) = base_and_size(range);
         if size < 16 {
@@ -43,7 +44,7 @@ impl AddressPool {
         }
     }
 
-    /// Takes a free address; `None` when all are taken.
+    /// Allocates a free address, or returns `None` if the pool is exhausted.
     pub(crate) fn take(&mut self) -> Option<IpAddr> {
         let span = (self.last + 1).saturating_sub(self.first);
         let free = (0..span)
@@ -58,7 +59,7 @@ impl AddressPool {
         Some(IpAddr::V4(Ipv4Addr::from(free)))
     }
 
-    /// Takes this address; whether it is of the range and was free.
+    /// Claims a specific address. Returns whether it was in the range and free.
     pub(crate) fn claim(&mut self, address: IpAddr) -> bool {
         let IpAddr::V4(address) = address else {
             return false;
@@ -67,7 +68,6 @@ impl AddressPool {
         (self.first..=self.last).contains(&address) && self.taken.insert(address)
     }
 
-    /// Gives an address back.
     pub(crate) fn free(&mut self, address: IpAddr) {
         if let IpAddr::V4(address) = address {
             self.taken.remove(&u32::from(address));
@@ -75,7 +75,7 @@ impl AddressPool {
     }
 }
 
-/// The first address of a range and how many it has.
+/// Returns the first address of a range and the number of addresses in it.
 fn base_and_size((network, prefix): (Ipv4Addr, u8)) -> (u32, u32) {
     assert!(
         (8..=30).contains(&prefix),
@@ -93,7 +93,6 @@ pub(crate) struct Addresses {
 }
 
 impl Addresses {
-    /// The pools of a node's range.
     pub(crate) fn new(range: (Ipv4Addr, u8)) -> Self {
         Self {
             wasm: AddressPool::upper(range),
@@ -101,7 +100,7 @@ impl Addresses {
         }
     }
 
-    /// Takes a free address for a pod of a runtime.
+    /// Allocates a free address from the pool for `runtime`.
     pub(crate) fn take(&mut self, runtime: RuntimeKind) -> Option<IpAddr> {
         match runtime {
             RuntimeKind::Wasm | RuntimeKind::Function => self.wasm.take(),
@@ -109,12 +108,11 @@ impl Addresses {
         }
     }
 
-    /// Takes this address; whether it is one of the node's and was free.
+    /// Claims a specific address. Returns whether it was in the node's range and free.
     pub(crate) fn claim(&mut self, address: IpAddr) -> bool {
         self.wasm.claim(address) || self.containers.claim(address)
     }
 
-    /// Gives an address back.
     pub(crate) fn free(&mut self, address: IpAddr) {
         self.wasm.free(address);
         self.containers.free(address);

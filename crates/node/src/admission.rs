@@ -1,9 +1,11 @@
-//! Whether a node takes a pod at all: pods may be bound by hand, past the scheduler.
+//! Pod admission. The node runs its own checks, because a pod can be bound by hand, bypassing the
+//! scheduler.
 //!
-//! A pod that is refused is `Failed` at once, with the kubelet's reason. The node never checks a
+//! A rejected pod becomes `Failed` immediately, with the kubelet's reason. The node never checks a
 //! running pod again.
 //!
-//! Source of the rules and texts: the kubelet's `predicateAdmitHandler` and its lifecycle handlers.
+//! The rules and messages come from the kubelet's `predicateAdmitHandler` and its lifecycle
+//! handlers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,10 +21,10 @@ use crate::spec::pod_spec::PodView;
 use crate::spec::size;
 use crate::{NodeConfig, Signal, reasons};
 
-/// The reason of a resize that even an empty node could not give.
+/// The reason for a resize that would not fit even on an empty node.
 pub(crate) const INFEASIBLE: &str = "Infeasible";
 
-/// Why a pod is refused.
+/// The reason why a pod was rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Rejection {
     /// `status.reason`.
@@ -31,7 +33,7 @@ pub(crate) struct Rejection {
     pub(crate) message: String,
 }
 
-/// Amounts by resource: thousandths for `cpu`, else whole units.
+/// Amounts by resource: millicores for `cpu`, and whole units otherwise.
 type Amounts = BTreeMap<String, i64>;
 
 /// The total requests of a node's pods. A running total avoids summing ten thousand pods for each
@@ -42,12 +44,13 @@ pub(crate) struct Ledger {
     ports: BTreeMap<HostPort, Uid>,
     pods: BTreeMap<Uid, Amounts>,
     used: Amounts,
-    /// Whether a pod gave room back since the agent last tried the deferred resizes.
+    /// Whether a pod has released resources since the agent last retried the deferred resizes.
     pub(crate) has_freed: bool,
 }
 
 impl Ledger {
-    /// Notes a pod that takes up room. Only [`Self::resize`] changes its amounts.
+    /// Records a pod's requests and host ports. Only [`Self::resize`] changes the amounts
+    /// afterward.
     pub(crate) fn add(&mut self, pod: &PodView) {
         if !self.pods.contains_key(&pod.uid) {
             let own = requests(pod.spec());
@@ -60,6 +63,8 @@ impl Ledger {
     }
 
     fn is_taken(&self, port: &HostPort) -> bool {
+        // Build the smallest key with this port number, so that the range starts at its first
+        // entry.
         let first = HostPort {
             address: None,
             container_port: 0,
@@ -71,7 +76,7 @@ impl Ledger {
             .any(|taken| taken.conflicts_with(port))
     }
 
-    /// A pod takes up none any more.
+    /// Releases a pod's resources and host ports.
     pub(crate) fn remove(&mut self, uid: &Uid) {
         self.ports.retain(|_, holder| holder != uid);
         if let Some(own) = self.pods.remove(uid) {
@@ -80,7 +85,7 @@ impl Ledger {
         }
     }
 
-    /// Gives a pod the room of its new size. The error is the reason and the message of
+    /// Updates a pod's requests if they fit. The error holds the reason and message for
     /// `PodResizePending`.
     pub(crate) fn resize(
         &mut self,
@@ -94,6 +99,7 @@ impl Ledger {
             let held = self.pods.get(&wanted.uid).map_or(0, of);
             let used = of(&self.used).saturating_sub(held);
             let capacity = capacity(config, resource);
+            // Shrinking is always allowed, even on an overcommitted node.
             if requested > held && requested > capacity.saturating_sub(used) {
                 let reason = if requested > capacity {
                     INFEASIBLE
@@ -112,7 +118,7 @@ impl Ledger {
     }
 }
 
-/// Whether a node with these labels takes `pod` beside the pods that it has.
+/// Checks whether a node with these labels can admit `pod` alongside its other pods.
 pub(crate) fn check(
     pod: &PodView,
     others: &Ledger,
@@ -170,8 +176,8 @@ pub(crate) fn check(
     Ok(())
 }
 
-/// Whether a node with these true pressure conditions takes `pod`. Memory pressure alone keeps only
-/// `BestEffort` pods out.
+/// Checks whether a node under these pressure conditions can admit `pod`. Memory pressure alone
+/// excludes only `BestEffort` pods.
 pub(crate) fn check_pressure(pod: &PodView, pressure: &BTreeSet<&str>) -> Result<(), Rejection> {
     if pressure.is_empty() || pod.is_critical() {
         return Ok(());
@@ -185,21 +191,23 @@ pub(crate) fn check_pressure(pod: &PodView, pressure: &BTreeSet<&str>) -> Result
         return Ok(());
     }
     let conditions = pressure.iter().copied().collect::<Vec<_>>().join(" ");
+    // The list format and the trailing space match the kubelet's message.
     Err(Rejection {
         reason: reasons::EVICTED,
         message: format!("The node had condition: [{conditions}]. "),
     })
 }
 
-/// Whether a sysctl cannot affect other pods. Its name has either dots or slashes.
+/// Returns whether a sysctl is safe, meaning that it cannot affect other pods. The name may use
+/// dots or slashes.
 fn is_safe(sysctl: &str) -> bool {
     pod::SAFE_SYSCTLS
         .iter()
         .any(|(safe, _)| *safe == sysctl || safe.split('.').eq(sysctl.split('/')))
 }
 
-/// Whether a resource is an extended one. A node admits a pod that requests an extended resource
-/// unknown to the node.
+/// Returns whether this is an extended resource. Admission ignores extended resources that the node
+/// does not know.
 pub(crate) fn is_extended(resource: &str) -> bool {
     resource
         .split_once('/')
@@ -225,7 +233,7 @@ fn insufficient(resource: &str, requested: i64, used: i64, capacity: i64) -> Rej
     Rejection { reason, message }
 }
 
-/// The room that a pod takes.
+/// Returns the requests that count against the node's capacity.
 fn requests(spec: PodSpec<'_>) -> Amounts {
     let counted = pod::requests(spec.json())
         .into_iter()

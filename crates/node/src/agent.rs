@@ -1,6 +1,7 @@
-//! The agent of one node: a pure machine that runs the pods bound to it.
+//! The node agent: a pure state machine that runs the pods bound to its node.
 //!
-//! It only routes: pods are [`crate::pod_worker`]'s, the Node object is [`crate::node_status`]'s.
+//! This module only routes inputs. [`crate::pod_worker`] manages pods, and [`crate::node_status`]
+//! manages the Node object.
 
 mod eviction;
 mod pods;
@@ -26,14 +27,14 @@ use pods::Pods;
 /// The default interval of a node's heartbeats.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The shortest time between checkpoints, unless a start waits for one. A crash loses at most this
-/// much, and the API server has the lost state.
+/// The minimum time between checkpoints, unless a container start is waiting for one. A crash loses
+/// at most this much progress, which the API server also has.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
-/// The further wait for each pod of the last checkpoint. A checkpoint holds all pods, so a full
-/// node would do little else.
+/// The minimum time between checkpoints, per pod. A checkpoint contains all pods, so without this a
+/// full node would do little else.
 const CHECKPOINT_INTERVAL_A_POD: Duration = Duration::from_millis(1);
 
-/// The agent of one node.
+/// The agent of one node, which plays the role of the kubelet.
 #[derive(Debug)]
 pub struct NodeAgent {
     shared: Shared,
@@ -45,26 +46,26 @@ pub struct NodeAgent {
     begun: bool,
     next_heartbeat: Instant,
     heartbeat_interval: Duration,
-    /// When the next checkpoint may be given; `None`: nothing has happened since the last.
+    /// When the next checkpoint is due, or `None` if nothing has happened since the last one.
     checkpoint_due: Option<Instant>,
     last_checkpoint: Option<(Instant, Checkpoint)>,
-    /// The instances whose start waits for the checkpoint that the driver is writing; `None`: it
-    /// writes none.
+    /// The instances waiting to start until the driver has written the current checkpoint, or
+    /// `None` if no write is in progress.
     saving: Option<Vec<ContainerId>>,
 }
 
 impl NodeAgent {
-    /// A new agent, optionally from a checkpoint. Give it an [`Input::Tick`] right away.
+    /// Creates an agent, optionally from a checkpoint. Send it an [`Input::Tick`] right away.
     ///
-    /// `rng` chooses the first id of probes and requests, so that answers to an earlier agent match
-    /// none of this one's.
+    /// `rng` chooses the first ID for probes and requests, so that responses to an earlier agent do
+    /// not match this one's requests.
     pub fn new(config: NodeConfig, checkpoint: Option<Checkpoint>, mut rng: Rng) -> Self {
         let checkpoint = checkpoint.unwrap_or_default();
         let mut objects = Objects::default();
         for object in checkpoint.objects {
             objects.restore(object);
         }
-        // Half of the range stays above the first id.
+        // Leave half of the range above the first ID, so that the counters cannot overflow.
         let first_id = rng.below(u64::MAX / 2);
         let shared = Shared {
             addresses: Addresses::new(config.pod_range),
@@ -99,12 +100,11 @@ impl NodeAgent {
         }
     }
 
-    /// The node's configuration.
     pub fn config(&self) -> &NodeConfig {
         &self.shared.config
     }
 
-    /// Takes one input and returns the outputs.
+    /// Handles one input and returns the outputs.
     pub fn step(&mut self, now: Now, input: Input) -> Vec<Output> {
         let mut out = Vec::new();
         self.shared.quiet = matches!(input, Input::Tick);
@@ -113,6 +113,7 @@ impl NodeAgent {
         }
         self.take(now, input, &mut out);
         let was_unready = std::mem::replace(&mut self.shared.is_unready, self.node.is_unready());
+        // Pods may have held back their status while the Node was not Ready.
         if was_unready && !self.shared.is_unready {
             self.pods.touch_all();
         }
@@ -140,8 +141,8 @@ impl NodeAgent {
         out
     }
 
-    /// When to give the next [`Input::Tick`]. Give other inputs first, because a pod's status
-    /// changes gather until the tick and form one patch.
+    /// Returns when to send the next [`Input::Tick`]. Send other inputs first, because a pod's
+    /// status changes accumulate until the tick and go out as one patch.
     pub fn next_wakeup(&self) -> Option<Instant> {
         let heartbeat = self.begun.then_some(self.next_heartbeat);
         let checkpoint = self.checkpoint_due.filter(|_| self.may_checkpoint());
@@ -158,13 +159,13 @@ impl NodeAgent {
         .min()
     }
 
-    /// The checkpoint for an orderly stop, once the agent has adopted its pods. The driver saves it
-    /// after any earlier one, and steps no more.
+    /// Returns the checkpoint for a graceful shutdown, once the agent has adopted its pods. The
+    /// driver must save it after any earlier checkpoint, and must not call `step` again.
     pub fn final_checkpoint(&self, now: Now) -> Option<Checkpoint> {
         let mut checkpoint = (self.shared.config.checkpoints && self.pods.has_begun())
             .then(|| self.pods.checkpoint(now, &self.shared.objects))?;
-        // These containers have never started. The next agent would take them for lost, and fail a
-        // pod that must not restart.
+        // These containers never started. If the checkpoint listed them, the next agent would
+        // consider them lost and fail any pod that must not restart.
         for id in self
             .shared
             .unsaved
@@ -275,6 +276,7 @@ impl NodeAgent {
                 let waiting = context.shared.unsaved.len();
                 self.pods.runtime(event, &mut context);
                 self.something_happened(now);
+                // A container start is now waiting for a checkpoint, so skip the usual interval.
                 if self.shared.unsaved.len() > waiting {
                     self.checkpoint_due = Some(now.mono);
                 }
@@ -303,8 +305,8 @@ impl NodeAgent {
             WatchEvent::Bookmark(_) => return,
         };
         if *resource == PODS {
-            // Someone's write has succeeded. It may be the one that marks a pod as unready, which
-            // then waits for the Node.
+            // Someone's write succeeded, so retry the Node's status now. That write may have marked
+            // a pod as not ready, and the pod then has to wait for the Node.
             if context.shared.is_unready {
                 self.node.retry_now();
             }
@@ -335,11 +337,13 @@ impl NodeAgent {
         };
         match purpose {
             Purpose::Pod(uid) => {
+                // The API server is accepting writes, so the Node's status need not wait out its
+                // backoff.
                 if response.is_success() {
                     self.node.retry_now();
                 }
                 self.pods.answered(&uid, id, response, &context);
-                // The answer may hold a token.
+                // The response may contain a token, which belongs in the checkpoint.
                 self.something_happened(now);
             }
             Purpose::RegisterNode | Purpose::NodeStatus => {
@@ -391,7 +395,7 @@ impl NodeAgent {
     }
 
     fn checkpoint(&mut self, now: Now, out: &mut Vec<Output>) {
-        // Starts gather until the tick, so that they share one write.
+        // Batch container starts until the tick, so that they share one write.
         let gathers = !self.shared.quiet && !self.shared.unsaved.is_empty();
         if gathers || !self.may_checkpoint() || self.checkpoint_due.is_none_or(|due| due > now.mono)
         {
@@ -410,8 +414,8 @@ impl NodeAgent {
         self.last_checkpoint = Some((now.mono, checkpoint));
     }
 
-    /// Starts the instances that the checkpoint records. After a failure they wait for the next
-    /// attempt.
+    /// Starts the instances that the checkpoint records. If the write failed, they wait for the
+    /// next attempt.
     fn checkpoint_saved(&mut self, now: Now, result: &Result<(), String>, out: &mut Vec<Output>) {
         let mut context = Context {
             now,
@@ -422,6 +426,7 @@ impl NodeAgent {
             self.pods.checkpoint_saved(&id, result, &mut context);
         }
         if result.is_err() {
+            // Forget the failed checkpoint, so that the retry is not skipped as unchanged.
             self.last_checkpoint = None;
             self.checkpoint_due = Some(now.mono + CHECKPOINT_INTERVAL);
         }

@@ -1,6 +1,6 @@
 //! The agent's checkpoint: enough to run its pods again without an API server.
 //!
-//! It holds the contents of Secrets, so the driver must seal it.
+//! The checkpoint contains Secrets, so the driver must encrypt it.
 
 use std::cmp::Ordering;
 use std::net::IpAddr;
@@ -18,47 +18,43 @@ use crate::{Termination, TokenCheckpoint};
 /// An object as the agent last saw it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct ObjectCheckpoint {
-    /// The resource.
     pub resource: GroupResource,
-    /// The object.
     pub object: Arc<Value>,
 }
 
-/// One container of a pod.
+/// The checkpoint of one container.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct ContainerCheckpoint {
-    /// The container's name.
     pub name: String,
-    /// The latest instance; its number is the container's restart count.
+    /// The number of the latest instance, which is also the container's restart count.
     pub instance: Option<u32>,
     /// The container's runtime, known once its image is present.
     #[serde(default)]
     pub runtime: Option<RuntimeKind>,
-    /// The runtime's own id of it, where it has one.
+    /// The runtime's own ID for the instance, if it assigns one.
     #[serde(default)]
     pub runtime_id: Option<String>,
     /// When the latest instance started, while it runs.
     pub running_since: Option<Timestamp>,
-    /// How the latest instance ended, once it has.
+    /// How the latest instance terminated, if it has.
     pub terminated: Option<Termination>,
-    /// How the one before ended.
+    /// How the previous instance terminated.
     pub last_termination: Option<Termination>,
-    /// The image's id; empty until the image is present.
+    /// The image's ID, which is empty until the image is present.
     pub image_id: String,
-    /// The crash loop's present wait, in milliseconds, and when it was last charged.
+    /// The current crash loop backoff in milliseconds, and when it was last updated.
     pub backoff: Option<(u64, Timestamp)>,
-    /// Whether the latest instance had started: its `postStart` hook and its startup probe were
-    /// over.
+    /// Whether the latest instance had completed its `postStart` hook and its startup probe.
     #[serde(default)]
     pub started: bool,
-    /// Whether its readiness probe had succeeded last, or without one whether it had run long
-    /// enough.
+    /// Whether the last readiness probe succeeded or, without a probe, whether the instance had run
+    /// long enough.
     #[serde(default)]
     pub ready: bool,
 }
 
 impl ContainerCheckpoint {
-    /// The checkpoint of a container that only the runtime knows.
+    /// Builds a checkpoint for a container that only the runtime knows about.
     pub(crate) fn found(existing: &ExistingContainer) -> Self {
         Self {
             name: existing.id.container.clone(),
@@ -75,8 +71,8 @@ impl ContainerCheckpoint {
         }
     }
 
-    /// Merges two checkpoints of one container. For the same instance either may be slightly older,
-    /// so the further progress wins.
+    /// Merges two checkpoints of one container. Either may be slightly out of date for the same
+    /// instance, so the one that has progressed further wins.
     pub(crate) fn newer(self, other: Self) -> Self {
         match self.instance.cmp(&other.instance) {
             Ordering::Less => other,
@@ -95,25 +91,24 @@ impl ContainerCheckpoint {
     }
 }
 
-/// One pod.
+/// The checkpoint of one pod.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct PodCheckpoint {
-    /// The pod's uid.
     pub uid: Uid,
     /// The pod as last seen.
     #[serde(serialize_with = "write_pod", deserialize_with = "read_pod")]
     pub pod: Arc<Object>,
-    /// Its address.
+    /// The pod's IP address.
     pub address: Option<IpAddr>,
     /// The runtime of the pod's sandbox, once chosen.
     #[serde(default)]
     pub runtime: Option<RuntimeKind>,
     /// `status.startTime`.
     pub started_at: Timestamp,
-    /// Its ServiceAccount tokens.
+    /// The pod's ServiceAccount tokens.
     #[serde(default)]
     pub tokens: Vec<TokenCheckpoint>,
-    /// Its containers, init containers first.
+    /// The pod's containers, with init containers first.
     pub containers: Vec<ContainerCheckpoint>,
 }
 

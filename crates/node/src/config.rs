@@ -1,5 +1,5 @@
-//! A node's configuration: its name, size, address range and versions. Given once, when the agent
-//! is made.
+//! A node's configuration: its name, capacity, address range and versions. It is passed in when the
+//! agent is created.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -14,11 +14,11 @@ use crate::{EvictionThresholds, RuntimeFeature};
 /// A node's `status.capacity`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Capacity {
-    /// Thousandths of a core.
+    /// CPU in millicores.
     pub cpu_millis: u64,
-    /// Bytes of memory.
+    /// Memory in bytes.
     pub memory: u64,
-    /// Pods.
+    /// The maximum number of pods.
     pub pods: u32,
 }
 
@@ -37,16 +37,16 @@ impl Default for Capacity {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RuntimeInfo {
-    /// The scheme of container ids: `wasmtime` of `wasmtime://<id>`.
+    /// The scheme of container IDs, such as `wasmtime` in `wasmtime://<id>`.
     pub scheme: String,
     /// The runtime's optional features. [`RuntimeFeature`] lists the fields that need them.
     pub features: BTreeSet<RuntimeFeature>,
-    /// The handlers of RuntimeClasses whose pods it runs; `None`: any.
+    /// The RuntimeClass handlers that this runtime serves, or `None` for all of them.
     pub handlers: Option<BTreeSet<String>>,
 }
 
 impl RuntimeInfo {
-    /// wasmtime, whose containers are given an input, a terminal and nothing else.
+    /// Describes wasmtime, whose only optional features are stdin and a terminal.
     pub fn wasm() -> Self {
         let handlers = Some(["wasm", "wasmtime"].map(str::to_owned).into());
         let features = BTreeSet::from([RuntimeFeature::Input, RuntimeFeature::Terminal]);
@@ -57,7 +57,8 @@ impl RuntimeInfo {
         }
     }
 
-    /// The functions of the embedding program, which have no input and no terminal.
+    /// Describes the runtime for the embedding application's functions, which have no stdin or
+    /// terminal.
     pub fn functions() -> Self {
         Self {
             scheme: "function".into(),
@@ -66,7 +67,7 @@ impl RuntimeInfo {
         }
     }
 
-    /// Docker Engine, with the features of Linux containers.
+    /// Describes Docker Engine, which has the features of Linux containers.
     pub fn docker() -> Self {
         let handlers = Some(["docker", "runc"].map(str::to_owned).into());
         Self {
@@ -76,7 +77,7 @@ impl RuntimeInfo {
         }
     }
 
-    /// A fake runtime, which has every feature and takes every pod.
+    /// Describes a fake runtime that has every feature and accepts every pod.
     pub fn fake() -> Self {
         Self {
             scheme: "fake".into(),
@@ -86,37 +87,36 @@ impl RuntimeInfo {
     }
 }
 
-/// A node as its agent registers and runs it.
+/// The settings with which an agent registers and runs its node.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct NodeConfig {
     /// The Node's name, which is also its hostname.
     pub name: String,
-    /// Labels beside `kubernetes.io/hostname`, `kubernetes.io/arch` and `kubernetes.io/os`.
+    /// Labels in addition to `kubernetes.io/hostname`, `kubernetes.io/arch` and `kubernetes.io/os`.
     pub labels: BTreeMap<String, String>,
-    /// Annotations.
     pub annotations: BTreeMap<String, String>,
     /// Taints to register with, as in `spec.taints`.
     pub taints: Vec<Value>,
-    /// The capacity.
     pub capacity: Capacity,
     /// The bytes of `memory` and of `ephemeral-storage` that are not allocatable, eviction
     /// thresholds included.
     pub reserved: BTreeMap<&'static str, u64>,
     /// The thresholds for [`crate::Input::Measured`].
     pub eviction: EvictionThresholds,
-    /// Whole units of other resources, by name: `ephemeral-storage`, devices.
+    /// The capacity of other resources, such as `ephemeral-storage` and devices, in whole units.
     pub extended: BTreeMap<String, u64>,
-    /// The pods' range: network and prefix length (8 to 30). Wasm pods have its upper half,
-    /// containers the lower one.
+    /// The pod CIDR, as a network and a prefix length from 8 to 30. Wasm pods use the upper half,
+    /// and containers the lower half.
     pub pod_range: (Ipv4Addr, u8),
-    /// The node's own address: `InternalIP`, and `hostIP` of its pods.
+    /// The node's `InternalIP`, which is also the `hostIP` of its pods.
     pub address: IpAddr,
-    /// The port of the node's metrics at that address; 0 where only the API's proxy reaches them.
+    /// The port that serves the node's metrics, or 0 if they are only reachable through the API
+    /// server's proxy.
     pub port: u16,
-    /// `amd64`, `arm64`, ...
+    /// The CPU architecture, such as `amd64` or `arm64`.
     pub architecture: String,
-    /// `linux`, `darwin`, `windows`.
+    /// The operating system: `linux`, `darwin` or `windows`.
     pub operating_system: String,
     /// `nodeInfo.osImage`.
     pub os_image: String,
@@ -128,43 +128,43 @@ pub struct NodeConfig {
     pub container_runtime_version: String,
     /// `nodeInfo.machineID` and `systemUUID`.
     pub machine_id: String,
-    /// `nodeInfo.bootID`: another one each time the agent starts.
+    /// `nodeInfo.bootID`, which changes each time the agent starts.
     pub boot_id: String,
-    /// Its runtimes. A pod that asks for none runs on the only one, or on those that its images are
-    /// for.
+    /// The node's runtimes. If there are several and a pod does not request one, its images decide.
     pub runtimes: BTreeMap<RuntimeKind, RuntimeInfo>,
     /// The node's own resolver. `dnsPolicy: Default` uses it, and the other policies forward to it.
     pub resolver: Resolver,
-    /// The addresses of the cluster's DNS as containers reach it; empty: there is none, and pods
-    /// get the node's resolver.
+    /// The addresses at which containers reach the cluster DNS. If this is empty, pods get the
+    /// node's resolver.
     pub cluster_dns: Vec<IpAddr>,
-    /// The most processes of a container (`podPidsLimit`); `None`: as many as the machine lets.
+    /// The maximum number of processes per container (`podPidsLimit`), or `None` for no limit.
     pub processes_max: Option<u32>,
-    /// The domain of the cluster's names, as in `web.default.svc.cluster.local`.
+    /// The cluster's DNS domain, such as `cluster.local` in `web.default.svc.cluster.local`.
     pub cluster_domain: String,
-    /// Whether pods get the ServiceAccount tokens of their volumes; not where no container reads
-    /// files.
+    /// Whether to project ServiceAccount tokens into pods' volumes. Nodes whose containers never
+    /// read files turn this off.
     pub service_account_tokens: bool,
-    /// Whether every bound claim counts as mounted, for a node whose containers open no file.
+    /// Whether every bound claim counts as mounted, for a node whose containers never open files.
     pub pretends_volumes: bool,
-    /// The absolute paths that no `hostPath` or PersistentVolume may show: the data and key
-    /// directories, for example.
+    /// The absolute paths that no `hostPath` or PersistentVolume may expose, such as the data and
+    /// key directories.
     pub protected_paths: Vec<PathBuf>,
-    /// The absolute path of the folder in which the node makes the folders of claims, each with its
-    /// PersistentVolume's name. Pods mount those although they are below a protected path.
+    /// The absolute path under which the node creates a directory for each claim, named after its
+    /// PersistentVolume. Pods may mount these even though they are under a protected path.
     pub volumes_dir: Option<PathBuf>,
-    /// Whether a passed probe holds until its container exits, and no pod uses the disk. The agent
-    /// then repeats neither check.
+    /// Whether a successful probe stays valid until its container exits, and pods never use the
+    /// disk. The agent then repeats neither check.
     pub steady_containers: bool,
-    /// Whether the agent gives checkpoints.
+    /// Whether the agent emits checkpoints.
     pub checkpoints: bool,
-    /// The longest wait of a crash loop (`crashLoopBackOff.maxContainerRestartPeriod`), 1 s to 300
-    /// s.
+    /// The maximum crash loop backoff (`crashLoopBackOff.maxContainerRestartPeriod`), from 1 to 300
+    /// seconds.
     pub crash_loop_max: Duration,
 }
 
 impl NodeConfig {
-    /// A node of this name with one core, 1 GiB, the range 10.42.0.0/24 and the address 127.0.0.1.
+    /// Creates a configuration with one core, 1 GiB, the pod range 10.42.0.0/24 and the address
+    /// 127.0.0.1.
     pub fn new(name: impl Into<String>) -> Self {
         Self {
             name: name.into(),
@@ -201,7 +201,7 @@ impl NodeConfig {
         }
     }
 
-    /// A node whose only runtime pretends to run every pod.
+    /// Turns this into a fake node, whose only runtime pretends to run every pod.
     #[must_use]
     pub fn fake(mut self) -> Self {
         self.container_runtime_version = "fake://1".into();
@@ -210,7 +210,8 @@ impl NodeConfig {
         self
     }
 
-    /// The amount of a resource that pods may request: thousandths for `cpu`, else whole units.
+    /// Returns the amount of a resource that pods may request: millicores for `cpu`, and whole
+    /// units otherwise.
     pub fn allocatable(&self, resource: &str) -> u64 {
         let capacity = match resource {
             "cpu" => self.capacity.cpu_millis,
@@ -220,7 +221,8 @@ impl NodeConfig {
         capacity.saturating_sub(self.reserved.get(resource).copied().unwrap_or_default())
     }
 
-    /// The scheme of a runtime's container ids. An unknown runtime counts as the first.
+    /// Returns the scheme of a runtime's container IDs. An unknown runtime falls back to the first
+    /// one.
     pub(crate) fn runtime_scheme(&self, runtime: Option<RuntimeKind>) -> &str {
         let info = runtime
             .and_then(|runtime| self.runtimes.get(&runtime))
@@ -228,7 +230,7 @@ impl NodeConfig {
         info.map_or("", |info| info.scheme.as_str())
     }
 
-    /// The runtime of a node that has exactly one.
+    /// Returns the node's runtime if it has exactly one.
     pub(crate) fn only_runtime(&self) -> Option<RuntimeKind> {
         self.runtimes
             .keys()

@@ -1,7 +1,7 @@
-//! One container of a pod, from its image to its end and its next start.
+//! The state machine of one container, from pulling its image to termination and restart.
 //!
-//! It knows its own container only: the order among containers and the pod's end are the pod
-//! worker's.
+//! Each state machine knows only its own container. The pod worker handles the order of containers
+//! and the pod's termination.
 
 mod image;
 mod lifecycle;
@@ -34,150 +34,157 @@ use crate::spec::pod_spec::{PodView, Role, non_empty};
 use crate::spec::{feature, security};
 use crate::{ContainerCheckpoint, reasons};
 
-/// The waits between tries to pull an image, and to create a container that could not be created.
+/// The initial and maximum backoff after a failure to pull an image or create a container.
 const RETRY_INITIAL: Duration = Duration::from_secs(10);
 const RETRY_MAX: Duration = Duration::from_mins(5);
 
-/// How long a failure to start shows as `RunContainerError`, which names the cause, before it shows
-/// as `CrashLoopBackOff`.
+/// How long a failed start is shown as `RunContainerError`, which names the cause, before it
+/// becomes `CrashLoopBackOff`.
 const RUN_ERROR_SHOWN: Duration = Duration::from_secs(10);
 
-/// How long a container without a readiness probe runs before it is ready, unless its runtime sees
-/// it listen. A kubelet looks at its containers about once a second, so a container that crashes at
-/// once is hardly ever ready there. Otherwise a rolling update would retire a copy that works for
-/// it.
+/// How long a container without a readiness probe must run before it is ready, unless the runtime
+/// sees it listening. The kubelet polls its containers about once a second, so one that crashes
+/// immediately is hardly ever ready. Without this delay, a rolling update would replace a working
+/// pod with a crashing one.
 const READY_AFTER: Duration = Duration::from_secs(1);
 
-/// Where a container is on its way.
+/// The stage of a container's lifecycle.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Step {
-    /// It has not begun, or begins anew.
+    /// The container has not started yet, or is about to start over.
     Idle,
-    /// Its image was asked for.
+    /// The image has been requested.
     Pulling { pull: PullId },
-    /// Its image is there, before its pod has a sandbox: the image says which runtime makes that.
+    /// The image is present, but the pod has no sandbox yet. The image determines which runtime
+    /// creates the sandbox.
     Pulled,
-    /// The pull failed; `said` tells whether the status already reports the back-off.
+    /// The pull failed. `said` is set once the status reports the backoff.
     PullBackOff {
         failed: Instant,
         until: Instant,
         said: bool,
     },
-    /// An object that its spec refers to is missing.
+    /// An object that the spec refers to is missing.
     ConfigError,
     /// The agent has asked the runtime to create this instance.
     Creating { instance: u32 },
-    /// Its latest instance exists, and starts once a durable checkpoint records it.
+    /// The latest instance exists, and starts once a durable checkpoint records it.
     Created,
-    /// It could not be created.
+    /// Creation failed, and is retried at `until`.
     CreateBackOff { until: Instant },
-    /// The agent has asked the runtime to start it.
+    /// The agent has asked the runtime to start the instance.
     Starting,
-    /// It runs; its `postStart` hook may not be over.
+    /// The instance is running, though its `postStart` hook may not have finished.
     Running,
-    /// It ended and waits for its next start; `say`: when that is to be reported, if it was not
-    /// yet.
+    /// The instance has terminated and is waiting to restart. `say` is when to report the backoff,
+    /// if it has not been reported yet.
     BackOff {
         until: Instant,
         say: Option<Instant>,
     },
-    /// It will not start (again).
+    /// The container will not start again.
     Ended,
 }
 
 /// Why a container is stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum StopReason {
-    /// Its pod ends.
+    /// The pod is terminating.
     PodEnds,
-    /// A probe failed: it starts again unless the policy is Never.
+    /// A probe failed. The container restarts unless its policy is `Never`.
     Unhealthy,
-    /// Its image changed: it starts again.
+    /// The image or size changed. The container always restarts.
     Changed,
-    /// Its `postStart` hook failed: its policy decides.
+    /// The `postStart` hook failed. The restart policy decides what happens next.
     HookFailed,
     /// Another container's rule restarts the whole pod.
     PodRestarts,
 }
 
-/// A stop on its way.
+/// A stop in progress.
 #[derive(Clone, Copy, Debug)]
 struct Stop {
     reason: StopReason,
     step: StopStep,
-    /// The end of the grace that was asked for.
+    /// The end of the requested grace period.
     asked: Instant,
-    /// When it is killed: later than `asked` where its hook used the grace up.
+    /// When the container is killed. This is later than `asked` if the `preStop` hook used up the
+    /// grace period.
     deadline: Instant,
 }
 
 #[derive(Clone, Copy, Debug)]
 enum StopStep {
-    /// The `preStop` hook: an answer that is waited for, or a sleep until a time.
+    /// The `preStop` hook is running. It either awaits the response to `id` or sleeps until
+    /// `until`.
     Hook {
         id: Option<ProbeId>,
         until: Option<Instant>,
     },
-    /// It was asked to end; `warn`: when an Event says that it still runs, unless one has.
-    Asked { warn: Option<Instant> },
-    /// It was killed.
+    /// The stop signal has been sent. `warn` is when to emit an Event that the container is still
+    /// running, unless that has already happened.
+    Asked {
+        warn: Option<Instant>,
+    },
     Killed,
 }
 
-/// A `postStart` hook on its way.
+/// A `postStart` hook in progress.
 #[derive(Clone, Copy, Debug)]
 struct PostStart {
     id: Option<ProbeId>,
     until: Option<Instant>,
 }
 
-/// One container.
 #[derive(Debug)]
 pub(crate) struct Container {
     pub(crate) role: Role,
     pub(crate) spec: Spec,
     pub(crate) step: Step,
-    /// `state.waiting`, where there is something to say beside that it is being created.
+    /// The reason and message for `state.waiting`, if they differ from the default.
     pub(crate) waiting: Option<(&'static str, String)>,
-    /// The latest instance; its number is the restart count.
+    /// The number of the latest instance, which is also the restart count.
     pub(crate) instance: Option<u32>,
-    /// The runtime's own id of it, where it has one.
+    /// The runtime's own ID for the instance, if it assigns one.
     pub(crate) runtime_id: Option<String>,
     pub(crate) running_since: Option<Timestamp>,
-    /// How the latest instance ended.
+    /// How the latest instance terminated.
     pub(crate) terminated: Option<Termination>,
-    /// How the one before ended.
+    /// How the previous instance terminated.
     pub(crate) last: Option<Termination>,
     pub(crate) image_id: String,
-    /// The logins of the last pull, and whether the agent has reported that pull.
+    /// The credentials used for the last pull.
     logins: Vec<Login>,
     said_pulling: bool,
-    /// Whether the image changed during that pull, so that a failure says nothing about the next
-    /// one.
+    /// Whether the image changed during the pull. If so, a failure is retried without backoff.
     is_pull_outdated: bool,
-    /// The runtime that its image has to be for; `None`: any that the node has.
+    /// The runtime that the image must be built for, or `None` for any of the node's runtimes.
     pub(crate) only: Option<RuntimeKind>,
     /// The container's runtime, known once its image is present.
     pub(crate) runtime: Option<RuntimeKind>,
-    /// The default user of its image.
+    /// The image's default user.
     image_user: String,
-    /// `started`: it runs, its `postStart` hook is over and its startup probe has succeeded.
+    /// The `started` status field: the container is running, its `postStart` hook has finished, and
+    /// its startup probe has succeeded.
     pub(crate) started: bool,
-    /// `ready`, as its readiness probe has it, or without one how long it runs.
+    /// Readiness according to the readiness probe or, without one, the time that the container has
+    /// run.
     ready: bool,
-    /// When it is ready without a probe; `None`: it is, or its probe says so.
+    /// When a container without a readiness probe becomes ready. `None` if it is already ready or
+    /// has a probe.
     ready_at: Option<Instant>,
-    /// The runtime has seen it listen.
+    /// Whether the runtime has seen the container listening.
     listens: bool,
-    /// Its program said that it is not ready.
+    /// Whether the guest has reported that it is not ready.
     says_unready: bool,
     restart_rules: RestartRules,
-    /// Its exit matched a rule `RestartAllContainers`, and the pod worker has not acted yet.
+    /// Whether the exit matched a `RestartAllContainers` rule that the pod worker has not acted on
+    /// yet.
     pub(crate) restarts_all: bool,
     resizing: Option<Box<resize::Resizing>>,
     finished: Instant,
     began: Instant,
-    /// How long it had run at `began`: an agent takes over containers that began before it.
+    /// How long the container had already run at `began`. This is nonzero for an adopted container.
     ran_before: Duration,
     pull_backoff: Backoff,
     create_backoff: Backoff,
@@ -188,7 +195,6 @@ pub(crate) struct Container {
 }
 
 impl Container {
-    /// A container that has not begun.
     pub(crate) fn new(
         role: Role,
         spec: typed::Container<'_>,
@@ -200,6 +206,7 @@ impl Container {
             .map(|policy| RestartPolicy::parse(Some(policy)));
         let policy = match (role, named.unwrap_or_else(|| pod.restart_policy())) {
             (Role::Sidecar, _) => RestartPolicy::Always,
+            // An init container must complete, so it is never restarted after success.
             (Role::Init, RestartPolicy::Always) => RestartPolicy::OnFailure,
             (Role::Ephemeral, _) => RestartPolicy::Never,
             (_, policy) => policy,
@@ -249,7 +256,7 @@ impl Container {
         self.spec.fields().image()
     }
 
-    /// The id of the latest instance.
+    /// Returns the ID of the latest instance.
     pub(crate) fn id(&self, pod: &PodView) -> Option<ContainerId> {
         Some(ContainerId {
             pod: pod.uid.clone(),
@@ -258,30 +265,31 @@ impl Container {
         })
     }
 
-    /// `ready`: its probes and its program agree.
+    /// Returns the `ready` status field, which requires both the probes and the guest to agree.
     pub(crate) fn is_ready(&self) -> bool {
         self.ready && !self.says_unready
     }
 
-    /// Whether it runs for the first time, and only [`READY_AFTER`] keeps it from being ready.
+    /// Returns whether this is the first run and only [`READY_AFTER`] keeps the container from
+    /// being ready.
     pub(crate) fn is_about_to_be_ready(&self) -> bool {
         self.ready_at.is_some()
             && self.instance == Some(0)
             && matches!(self.role, Role::Main | Role::Sidecar)
     }
 
-    /// Its program said whether it is ready.
+    /// Records the readiness that the guest itself reported.
     pub(crate) fn readiness_said(&mut self, id: &ContainerId, ready: bool) {
         if self.is_alive() && self.instance == Some(id.instance) {
             self.says_unready = !ready;
         }
     }
 
-    /// The runtime saw it listen.
+    /// Records that the runtime saw the container listening.
     pub(crate) fn is_listening(&mut self, id: &ContainerId) {
         if self.is_alive() && self.instance == Some(id.instance) {
-            // The first probe often precedes the listener. A kubelet also probes an unready
-            // container outside its period.
+            // The first probe often runs before the container listens, so probe again now. The
+            // kubelet also probes an unready container outside its period.
             if !self.listens && !self.ready {
                 for prober in self
                     .probers
@@ -296,12 +304,12 @@ impl Container {
         }
     }
 
-    /// Whether there is a process of it, or may be one.
+    /// Returns whether the container has, or may have, a process.
     pub(crate) fn is_alive(&self) -> bool {
         matches!(self.step, Step::Starting | Step::Running)
     }
 
-    /// Whether it ended for good, successfully.
+    /// Returns whether the container has terminated successfully and will not restart.
     pub(crate) fn has_succeeded(&self) -> bool {
         self.step == Step::Ended
             && self
@@ -310,12 +318,12 @@ impl Container {
                 .is_some_and(|end| end.exit_code == 0)
     }
 
-    /// Whether it ended for good, and not successfully.
+    /// Returns whether the container has failed and will not restart.
     pub(crate) fn has_failed(&self) -> bool {
         self.step == Step::Ended && !self.has_succeeded()
     }
 
-    /// Whether an init container lets the next one begin.
+    /// Returns whether this init container allows the next one to start.
     pub(crate) fn lets_next_begin(&self) -> bool {
         if self.role == Role::Sidecar {
             self.started
@@ -324,7 +332,7 @@ impl Container {
         }
     }
 
-    /// When it wants to be advanced again.
+    /// Returns when the container next needs to be advanced.
     pub(crate) fn next_wakeup(&self) -> Option<Instant> {
         let step = match self.step {
             Step::PullBackOff {
@@ -360,12 +368,12 @@ impl Container {
             .min()
     }
 
-    /// Whether one of its probes will run again.
+    /// Returns whether any probe will run again.
     pub(crate) fn is_probed(&self) -> bool {
         self.probers.iter().any(Prober::is_active)
     }
 
-    /// Goes on as far as time lets it. `address` is the pod's.
+    /// Performs the transitions that are due. `address` is the pod's IP address.
     pub(crate) fn advance(&mut self, pod: &PodView, address: IpAddr, context: &mut Context<'_>) {
         let now = context.now.mono;
         match self.step {
@@ -389,7 +397,8 @@ impl Container {
         }
     }
 
-    /// Retries a creation that failed for a missing object.
+    /// Retries a creation that failed because an object was missing, or a pull whose credentials
+    /// have changed.
     pub(crate) fn objects_changed(
         &mut self,
         pod: &PodView,
@@ -419,6 +428,8 @@ impl Container {
             }
             Err(message) => {
                 self.step = Step::ConfigError;
+                // This is retried whenever an object changes, so emit an Event only for a new
+                // error.
                 let waiting = Some((reasons::CREATE_CONTAINER_CONFIG_ERROR, message));
                 if self.waiting != waiting {
                     self.waiting = waiting;
@@ -445,7 +456,7 @@ impl Container {
             .ok_or("the container has no runtime yet")?;
         feature::check(pod.spec().json(), list_of(self.role), self.name(), features)?;
         let security = match self.runtime {
-            // To ignore the annotation would leave open what the user believes closed.
+            // Ignoring the annotation would allow traffic that the user believes is blocked.
             Some(RuntimeKind::Container | RuntimeKind::Function)
                 if pod.annotations().get(ALLOWED_HOSTS).is_some() =>
             {
@@ -517,7 +528,7 @@ impl Container {
         })
     }
 
-    /// The runtime created the instance, or not.
+    /// Handles the runtime's result of creating the instance.
     pub(crate) fn created(
         &mut self,
         pod: &PodView,
@@ -525,6 +536,7 @@ impl Container {
         result: Result<Option<String>, ContainerError>,
         context: &mut Context<'_>,
     ) {
+        // Ignore a stale result, for example if the pod began terminating in the meantime.
         if self.step
             != (Step::Creating {
                 instance: id.instance,
@@ -588,14 +600,14 @@ impl Container {
         };
     }
 
-    /// Whether it has an instance that a checkpoint must record before its start. After a crash the
-    /// agent would otherwise run it a second time. A container with the policy `Always` runs again
-    /// in any case, so its start does not wait for the disk.
+    /// Returns whether a checkpoint must record the instance before it starts. Otherwise the agent
+    /// could run it a second time after a crash. A container with the policy `Always` runs again
+    /// anyway, so its start does not wait for the disk.
     pub(crate) fn has_recorded_start(&self) -> bool {
         self.instance.is_some() && self.restart_rules.policy() != RestartPolicy::Always
     }
 
-    /// Starts the instance that the checkpoint records, or reports why it waits on.
+    /// Starts the instance once the checkpoint is durable, or reports why it is still waiting.
     pub(crate) fn checkpoint_saved(
         &mut self,
         pod: &PodView,
@@ -625,7 +637,7 @@ impl Container {
         context.command(RuntimeCommand::StartContainer(id.clone()));
     }
 
-    /// The runtime compiles the image before it creates the instance.
+    /// Reports that the runtime is compiling the image before it creates the instance.
     pub(crate) fn compiling(
         &mut self,
         pod: &PodView,
@@ -649,7 +661,7 @@ impl Container {
         }
     }
 
-    /// Reports a warning of the runtime. The Events of further starts add to the first one's count.
+    /// Reports a warning from the runtime. Repeats after a restart add to the first Event's count.
     pub(crate) fn warn(
         &mut self,
         pod: &PodView,
@@ -660,7 +672,7 @@ impl Container {
         self.event(pod, context, EventType::Warning, reason, message);
     }
 
-    /// The runtime started the instance, or not.
+    /// Handles the runtime's result of starting the instance.
     pub(crate) fn start_answered(
         &mut self,
         pod: &PodView,
@@ -699,6 +711,7 @@ impl Container {
         if let Some(before) = self.terminated.take() {
             self.last = Some(before);
         }
+        // Kubernetes reports a failed start as a termination with exit code 128.
         self.terminated = Some(Termination {
             instance: self.instance.unwrap_or_default(),
             runtime_id: self.runtime_id.clone(),
@@ -712,7 +725,7 @@ impl Container {
         self.decide_restart(pod, stop.map(|stop| stop.reason), context);
     }
 
-    /// The instance ended.
+    /// Handles the exit of an instance.
     pub(crate) fn exited(
         &mut self,
         pod: &PodView,
@@ -753,7 +766,7 @@ impl Container {
         self.decide_restart(pod, stop.map(|stop| stop.reason), context);
     }
 
-    /// Whether and when it starts again, after it ended just now.
+    /// Decides whether and when to restart a container that has just terminated.
     fn decide_restart(
         &mut self,
         pod: &PodView,
@@ -784,7 +797,7 @@ impl Container {
                 .restarts(code, stopped == Some(StopReason::Unhealthy)),
         };
         if restarts && !self.restart_rules.restarts(code, false) {
-            // The API server would take the state `terminated` for final, and refuse every later
+            // The API server would treat the state `terminated` as final, and reject every later
             // status.
             self.waiting = Some((
                 reasons::CONTAINER_CREATING,
@@ -810,7 +823,7 @@ impl Container {
         }
     }
 
-    /// `state.waiting` of a crash loop.
+    /// Returns the `state.waiting` message for a crash loop.
     fn crash_loop_message(&self, pod: &PodView) -> String {
         let wait = go_duration(
             self.crash_loop
@@ -831,8 +844,8 @@ impl Container {
             "default" => String::new(),
             namespace => format!(" -n {namespace}"),
         };
-        // Coracle adds this hint. The first failure usually holds the evidence, and users would not
-        // find its log.
+        // This hint is specific to Coracle. The first failure usually holds the evidence, and users
+        // would not otherwise find its log.
         let event = format!(
             "Back-off restarting failed container {name} in pod {full_name}; what it printed when it first failed: \
              coracle logs {}{namespace} -c {name} --instance first",
@@ -842,7 +855,7 @@ impl Container {
         self.event(pod, context, EventType::Warning, reasons::BACK_OFF, event);
     }
 
-    /// Marks a container as lost when its pod ends before its exit was seen.
+    /// Marks a container as lost when its pod terminates before the container's exit was observed.
     pub(crate) fn mark_lost(&mut self, message: &str, now: Timestamp) {
         if self.terminated.is_none() {
             let end = lost(
@@ -859,7 +872,7 @@ impl Container {
         self.waiting = None;
     }
 
-    /// `Error: <waiting message>`, as failures to create and start a container are told.
+    /// Emits the Event for a failure to create or start the container: `Error: <waiting message>`.
     fn fail_event(&self, pod: &PodView, context: &mut Context<'_>) {
         let message = self
             .waiting
@@ -887,14 +900,15 @@ impl Container {
     }
 }
 
-/// A mount with its path inside the volume resolved. The error is the message of
-/// `CreateContainerConfigError`, in the kubelet's words.
+/// Resolves a mount's path within its volume. The error is the message for
+/// `CreateContainerConfigError`, worded as the kubelet does.
 fn mount_of(mount: VolumeMount<'_>, environment: &Environment) -> Result<Mount, String> {
     let sub_path = match non_empty(mount.sub_path_expr()) {
         Some(expression) => Some(environment.expand_path(expression)?),
         None => Some(mount.sub_path().into()),
     };
     let sub_path = sub_path.filter(|path| !path.is_empty());
+    // Check after expansion, because a variable could otherwise point the path out of the volume.
     if let Some(path) = &sub_path {
         crate::spec::budget::levels(path)?;
         if path.starts_with('/') {
@@ -921,7 +935,7 @@ fn mount_of(mount: VolumeMount<'_>, environment: &Environment) -> Result<Mount, 
     })
 }
 
-/// The list of a pod's spec that containers of a role are in.
+/// Returns the name of the pod spec field that lists containers with this role.
 const fn list_of(role: Role) -> &'static str {
     match role {
         Role::Main => "containers",
@@ -930,7 +944,7 @@ const fn list_of(role: Role) -> &'static str {
     }
 }
 
-/// The status of a container whose exit the agent never saw.
+/// Returns the termination status of a container whose exit the agent never observed.
 fn lost(
     instance: u32,
     started_at: Option<Timestamp>,

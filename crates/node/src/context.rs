@@ -16,7 +16,7 @@ use crate::objects::Objects;
 use crate::spec::pod_spec::PodView;
 use crate::{NodeConfig, Output, RequestId};
 
-/// Which part of the agent waits for an answer.
+/// The part of the agent that is waiting for a response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Purpose {
     RegisterNode,
@@ -28,47 +28,46 @@ pub(crate) enum Purpose {
 #[derive(Debug)]
 pub(crate) struct Shared {
     pub(crate) config: NodeConfig,
-    /// The Node's labels from the API server, and until then from the configuration.
+    /// The Node's labels. They come from the configuration until the API server reports them.
     pub(crate) node_labels: BTreeMap<String, String>,
     /// The types of the Node's pressure conditions that are true.
     pub(crate) pressure: BTreeSet<&'static str>,
     pub(crate) objects: Objects,
-    /// No other input is waiting, so gathered status changes go out.
+    /// Whether no other input is waiting, so that accumulated status changes can be sent.
     pub(crate) quiet: bool,
-    /// The node waits for its deleted pods before it reports Ready.
+    /// Whether the node is waiting for its deleted pods to stop before it reports Ready.
     pub(crate) is_returning: bool,
-    /// The API server has the Node as not Ready.
+    /// Whether the API server shows the Node as not Ready.
     pub(crate) is_unready: bool,
     pub(crate) addresses: Addresses,
-    /// Pulls without an answer: bounded by the containers that wait for them.
+    /// Pending pulls, limited by the number of containers that wait for them.
     pub(crate) pulls: BTreeMap<PullId, Pull>,
-    /// Probes and hooks without an answer: at most four a container.
+    /// Pending probes and hooks, at most four per container.
     pub(crate) probes: BTreeMap<ProbeId, Uid>,
-    /// Requests without an answer: at most one a pod and one a token of it, and two for the node.
+    /// Pending requests: at most one per pod, one per token, and two for the node.
     pub(crate) requests: BTreeMap<RequestId, Purpose>,
-    /// The instances whose start waits for the next checkpoint: at most one a container.
+    /// The instances waiting for the next checkpoint before they start, at most one per container.
     pub(crate) unsaved: Vec<ContainerId>,
     pub(crate) next_pull: u64,
     pub(crate) next_probe: u64,
     pub(crate) next_request: u64,
 }
 
-/// A pull without an answer: containers that want the same of the same registry as the same user
-/// share one.
+/// A pending pull. Containers share it if their image, policy, credentials and runtime match.
 #[derive(Clone, Debug)]
 pub(crate) struct Pull {
     pub(crate) image: String,
     policy: PullPolicy,
     logins: Vec<Login>,
-    /// The runtime of the pod, where that is known.
+    /// The pod's runtime, if it is known.
     pub(crate) runtime: Option<RuntimeKind>,
     /// Whether the runtime has reported that it is fetching the image.
     pub(crate) fetching: bool,
-    /// The pods whose containers wait for it.
+    /// The pods whose containers are waiting for this pull.
     pub(crate) pods: BTreeSet<Uid>,
 }
 
-/// One step: the time, the shared state and the outputs.
+/// The context of one step: the time, the shared state and the outputs.
 #[derive(Debug)]
 pub(crate) struct Context<'a> {
     pub(crate) now: Now,
@@ -81,8 +80,8 @@ impl Context<'_> {
         self.out.push(Output::Runtime(command));
     }
 
-    /// Asks for an image for a pod, unless the same was asked already and not answered yet; also
-    /// whether it is being fetched.
+    /// Requests an image for a pod, or joins an identical pending pull. Also returns whether the
+    /// runtime is already fetching the image.
     pub(crate) fn pull(
         &mut self,
         pod: &Uid,
@@ -155,7 +154,7 @@ impl Context<'_> {
         id
     }
 
-    /// Records an Event about a pod, or about a part of it.
+    /// Records an Event about a pod or one of its containers.
     pub(crate) fn event(
         &mut self,
         pod: &PodView,

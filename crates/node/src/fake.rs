@@ -1,9 +1,9 @@
-//! A fake runtime: it runs nothing, and answers by a script for each image.
+//! A fake runtime that runs nothing and responds according to a script for each image.
 //!
-//! It is the runtime of fake nodes and of simulations and tests. Without a script images are
-//! present, and containers start at once and are ready. Init containers end at once, and other
-//! finite ones after a second, or as their pod's annotations say. It is pure: a command gives the
-//! events that it leads to, each after a delay.
+//! Fake nodes, simulations and tests use this runtime. Without a script, images are present and
+//! containers start and become ready immediately. Init containers exit immediately. Other
+//! containers that are meant to complete exit after a second, or as their pod's annotations
+//! specify. The runtime is pure: each command returns the resulting events, each with a delay.
 
 mod annotations;
 mod resume;
@@ -24,34 +24,35 @@ use crate::spec::pod_spec::ANNOTATIONS;
 
 use annotations::Load;
 
-/// How containers of an image behave.
+/// The simulated behavior of an image's containers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Script {
-    /// The error of each pull of the image.
+    /// If set, every pull of the image fails with this error.
     pub pull: Option<ImageError>,
-    /// Only this user may fetch the image.
+    /// If set, only this registry user may pull the image.
     pub pull_as: Option<String>,
-    /// The duration of a pull. Without it the image is already present.
+    /// How long a pull takes. If `None`, the image is already present.
     pub pull_takes: Option<Duration>,
-    /// Whether the image is for Linux containers, not WebAssembly.
+    /// Whether this is a Linux container image rather than WebAssembly.
     pub of_processes: bool,
-    /// The error of each creation or start of a container.
+    /// If set, creating or starting a container always fails with this error.
     pub start: Option<ContainerError>,
-    /// When and how the containers exit after their start. Without it they run until they are
-    /// stopped.
+    /// How long after starting a container exits, and with which status. If `None`, it runs until
+    /// it is stopped.
     pub exit: Option<(Duration, Exit)>,
-    /// How long after its start a container listens and its probes succeed. Without a probe it is
-    /// ready after at most a second.
+    /// How long after starting a container begins to listen and pass its probes. A container
+    /// without a readiness probe is ready after at most a second.
     pub ready_after: Duration,
-    /// How long a container takes to end when it is asked to; `None`: it does not, and must be
-    /// killed.
+    /// How long a container takes to exit after the stop signal. If `None`, it ignores the signal
+    /// and must be killed.
     pub stop_after: Option<Duration>,
-    /// A container with this variable and value in its environment does not end by itself.
+    /// An environment variable and value that keep a container from exiting on its own.
     pub healed_by: Option<(String, String)>,
 }
 
 impl Script {
-    /// Runs for ever, is ready at once, ends at once when asked.
+    /// Returns a script whose containers are ready immediately, run until they are stopped, and
+    /// then exit immediately.
     pub fn runs() -> Self {
         Self {
             stop_after: Some(Duration::ZERO),
@@ -59,8 +60,8 @@ impl Script {
         }
     }
 
-    /// Ends with `code` at a fixed time after each start, and listens after a second, if it still
-    /// runs by then.
+    /// Returns a script whose containers exit with `code` at a fixed time after each start. They
+    /// begin to listen after a second if they are still running.
     pub fn exits(after: Duration, code: i32) -> Self {
         let exit = Exit {
             code,
@@ -75,7 +76,7 @@ impl Script {
         }
     }
 
-    /// Runs for ever, as a Linux container.
+    /// Like [`Self::runs`], but for a Linux container image.
     pub fn of_processes() -> Self {
         Self {
             of_processes: true,
@@ -83,7 +84,7 @@ impl Script {
         }
     }
 
-    /// The image cannot be fetched, for this reason.
+    /// Returns a script whose image fails to pull with the message `why`.
     pub fn pull_error(why: &str) -> Self {
         Self {
             pull: Some(ImageError::Pull(why.into())),
@@ -91,7 +92,7 @@ impl Script {
         }
     }
 
-    /// Only this user may fetch the image, which takes a second.
+    /// Returns a script whose image only `user` may pull. A pull takes one second.
     pub fn private(user: &str) -> Self {
         Self {
             pull_as: Some(user.into()),
@@ -100,7 +101,7 @@ impl Script {
         }
     }
 
-    /// A container of this image cannot be started, for this reason.
+    /// Returns a script whose containers fail to start with the message `why`.
     pub fn never_starts(why: &str) -> Self {
         Self {
             start: Some(ContainerError::Run(why.into())),
@@ -108,7 +109,7 @@ impl Script {
         }
     }
 
-    /// The same, but containers with this variable in their environment run for ever.
+    /// Makes containers run indefinitely if their environment sets `name` to `value`.
     #[must_use]
     pub fn unless_env(self, name: &str, value: &str) -> Self {
         Self {
@@ -117,8 +118,8 @@ impl Script {
         }
     }
 
-    /// Its probes succeed from `after` its start. Without a probe it is ready after at most a
-    /// second.
+    /// Returns a script whose containers pass their probes once they have run for `after`. A
+    /// container without a readiness probe is ready after at most a second.
     pub fn ready_after(after: Duration) -> Self {
         Self {
             ready_after: after,
@@ -128,7 +129,7 @@ impl Script {
 }
 
 /// A runtime that runs nothing. The driver holds each event until it is due, checks
-/// [`Self::is_current`], and gives it to the agent.
+/// [`Self::is_current`], and passes it to the agent.
 #[derive(Clone, Debug, Default)]
 pub struct FakeRuntime {
     scripts: BTreeMap<String, Script>,
@@ -141,15 +142,15 @@ pub struct FakeRuntime {
 #[derive(Clone, Debug)]
 struct Container {
     image: String,
-    /// Its variables, until it starts.
+    /// The environment, which is kept only until the container starts.
     env: Vec<(String, String)>,
-    /// The behaviour when its image has no script.
+    /// The behavior to use if the image has no script.
     pretends: Box<Script>,
-    /// Its load, the start of that load, and its usage until then.
+    /// The simulated load and when it began. `used_nanos` is the CPU time used before then.
     load: Option<(Load, Now)>,
     used_nanos: u64,
     started: Option<Now>,
-    /// How long it had run under an earlier runtime at `started`.
+    /// How long the container had already run under an earlier runtime at `started`.
     ran_before: Duration,
     exit: Option<Exit>,
 }
@@ -177,10 +178,10 @@ impl Container {
         self.started.is_some() && self.exit.is_none()
     }
 
-    /// The processor's time that it has used.
+    /// Returns the CPU time used so far.
     fn cpu_nanos(&self, now: Now) -> u64 {
         let since = self.load.map_or(0, |(load, since)| {
-            // A thousandth of a core takes a nanosecond of each microsecond.
+            // One millicore uses one nanosecond per microsecond.
             let micros = u64::try_from(now.mono.saturating_since(since.mono).as_micros())
                 .unwrap_or(u64::MAX);
             micros.saturating_mul(load.cpu_millis)
@@ -199,12 +200,12 @@ impl Container {
 }
 
 impl FakeRuntime {
-    /// A runtime where every image runs.
+    /// Creates a runtime in which every image runs.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Says how containers of an image behave from now on.
+    /// Sets the behavior of an image's containers from now on.
     pub fn script(&mut self, image: &str, script: Script) {
         self.scripts.insert(image.into(), script);
     }
@@ -214,12 +215,12 @@ impl FakeRuntime {
         self.stored = used;
     }
 
-    /// Loses every container, as a process that ends does with its Wasm containers.
+    /// Drops every container, as happens to Wasm containers when the process exits.
     pub fn lose_containers(&mut self) {
         self.containers.clear();
     }
 
-    /// How many containers run.
+    /// Returns the number of running containers.
     pub fn running(&self) -> usize {
         self.containers
             .values()
@@ -227,7 +228,7 @@ impl FakeRuntime {
             .count()
     }
 
-    /// Whether any pod has ever pretended a usage. Until then every answer to
+    /// Returns whether any pod has ever had a simulated load. Until then, every response to
     /// [`RuntimeCommand::Stats`] is empty.
     pub fn has_had_load(&self) -> bool {
         self.has_had_load
@@ -235,7 +236,7 @@ impl FakeRuntime {
 
     /// Reads a changed pod's usage annotations, and ignores invalid ones.
     pub fn pod_changed(&mut self, pod: &Object, now: Now) {
-        // Most pods say nothing, and need not be read for that.
+        // Most pods have no usage annotations, so search the raw body before decoding it.
         let Some(uid) = &pod.metadata().uid else {
             return;
         };
@@ -258,13 +259,14 @@ impl FakeRuntime {
         self.has_had_load |= load.is_some();
         for (_, container) in self.containers.iter_mut().filter(|(id, _)| id.pod == *uid) {
             if container.load.map(|(load, _)| load) != load {
+                // Settle the CPU time used under the old load, so that the counter stays monotonic.
                 container.used_nanos = container.cpu_nanos(now);
                 container.load = load.map(|load| (load, now));
             }
         }
     }
 
-    /// `None` for a pod without containers.
+    /// Returns whether any of a pod's containers has a load, or `None` if it has no containers.
     fn has_load(&self, pod: &Uid) -> Option<bool> {
         let first = ContainerId {
             pod: pod.clone(),
@@ -278,7 +280,7 @@ impl FakeRuntime {
         of_pod.map(|(_, container)| container.load.is_some()).max()
     }
 
-    /// Takes a command and returns its events, each with a delay.
+    /// Handles a command and returns the resulting events, each with a delay.
     pub fn command(&mut self, command: &RuntimeCommand, now: Now) -> Vec<(Duration, RuntimeEvent)> {
         match command {
             RuntimeCommand::ListExisting => at_once(RuntimeEvent::Existing(self.existing())),
@@ -397,13 +399,13 @@ impl FakeRuntime {
         error.map_or(Ok(()), |error| Err(error.sentence(reference)))
     }
 
-    /// How a container has ended.
+    /// Returns a container's exit status, if it has exited.
     fn end_of(&self, id: &ContainerId) -> Option<&Exit> {
         self.containers.get(id)?.exit.as_ref()
     }
 
-    /// Whether an event still happens when its time has come, and notes it: a container ends once,
-    /// and not after it was removed. One that is asked to end after that tells the same end again.
+    /// Returns whether a due event still applies, and records it. A container exits only once, and
+    /// not after it has been removed. Stopping an exited container repeats the same exit event.
     pub fn is_current(&mut self, event: &RuntimeEvent) -> bool {
         let RuntimeEvent::ContainerExited { id, exit } = event else {
             return true;
@@ -427,6 +429,7 @@ impl FakeRuntime {
 
     fn create(&mut self, spec: &ContainerSpec, now: Now) -> Result<(), ContainerError> {
         let container = Container::new(spec, now).map_err(ContainerError::Create)?;
+        // A `Run` error is reported when the container starts, not here.
         let refused = self
             .script_of(&container)
             .start

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::Supplies;
 
-/// Which of the agent's requests an answer belongs to; never used twice by one agent.
+/// Matches a response to one of the agent's requests. An agent never reuses an ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct RequestId(pub u64);
 
@@ -17,47 +17,45 @@ pub struct RequestId(pub u64);
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum Input {
-    /// A change of an object that the node watches: its pods (`spec.nodeName`), its own Node,
-    /// and the ConfigMaps, Secrets and Services of the cluster.
+    /// A change to an object that the node watches: its pods (`spec.nodeName`), its own Node, and
+    /// the cluster's ConfigMaps, Secrets and Services.
     Watch {
-        /// The resource.
         resource: GroupResource,
-        /// The change.
         event: WatchEvent,
     },
-    /// Begins a full listing by [`Input::Watch`], because the agent may have missed changes.
-    /// [`Input::Synced`] ends it. The listing must not be older than earlier inputs. A new agent
-    /// starts in this state.
+    /// Starts a full listing, delivered as [`Input::Watch`], because the agent may have missed
+    /// changes. [`Input::Synced`] ends it. The listing must not be older than earlier inputs. A new
+    /// agent starts in this state.
     Listing,
-    /// Ends a listing. Pods that it lacked are gone: the agent removes those of the checkpoint
-    /// before the node reports Ready.
+    /// Ends a listing. Pods that were not in it have been deleted, and the agent removes any
+    /// checkpointed ones before the node reports Ready.
     Synced,
-    /// An event of the runtime.
+    /// An event from the runtime.
     Runtime(RuntimeEvent),
-    /// The answer to [`crate::Output::Request`]. Every request must be answered, with a failure
-    /// where no server is reachable.
+    /// The response to an [`crate::Output::Request`]. Every request must get one, even if it is a
+    /// failure because no server is reachable.
     Answer(RequestId, Response),
-    /// The answer to [`crate::Output::Checkpoint`]: the checkpoint survives a power cut, or the
-    /// write failed with this message. Every checkpoint must be answered once, and only to the
-    /// agent that gave it.
+    /// The result of an [`crate::Output::Checkpoint`]: either the checkpoint is durable, or the
+    /// write failed with this message. Every checkpoint must get exactly one result, sent to the
+    /// agent that emitted it.
     CheckpointSaved(Result<(), String>),
     /// Sets the heartbeat interval. The default is ten seconds.
     HeartbeatEvery(Duration),
-    /// The node is reached at another address.
+    /// The node's address has changed.
     AddressChanged(IpAddr),
     /// The machine's resolver, for the pods that start from now on.
     Resolver(Resolver),
-    /// The image of this canonical name was imported, or has a new copy. Containers that wait for
-    /// it pull again at once.
+    /// The image with this canonical name was imported or has a new copy. Containers that are
+    /// waiting for it retry their pull immediately.
     ImageChanged(String),
     /// The machine slept, or its wall clock was set.
     ClockJumped,
-    /// The cluster has a new key for ServiceAccount tokens, and refuses all earlier tokens.
+    /// The cluster has a new signing key for ServiceAccount tokens, and rejects all earlier tokens.
     TokenKeyReplaced,
-    /// A measurement of the machine, every two seconds or more often. A node that gets none is
-    /// never under pressure.
+    /// A measurement of the machine, expected at least every two seconds. A node that receives none
+    /// is never under pressure.
     Measured(Supplies),
-    /// Time has passed: give it at [`crate::NodeAgent::next_wakeup`] and once right after the agent
-    /// was made.
+    /// Time has passed. Send this at [`crate::NodeAgent::next_wakeup`], and once right after
+    /// creating the agent.
     Tick,
 }

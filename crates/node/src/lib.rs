@@ -1,11 +1,11 @@
-//! The node agent: pod workers, restart back-off, probes, status, volumes' contents.
+//! The node agent: pod workers, restart backoff, probes, status and volume contents.
 //!
-//! The agent decides, and a [`coracle_runtime::Runtime`] executes. The crate depends only on
+//! The agent decides, and a [`coracle_runtime::Runtime`] executes. This crate depends only on
 //! `base`, `api` and `runtime`, so an agent can run on any machine. Wasm and Docker pods behave
-//! alike because they share it.
+//! alike because they share this code.
 //!
-//! [`NodeAgent`] is a pure machine: [`Input`] in, [`Output`]s out, time as an argument. It reads no
-//! clock and never waits.
+//! [`NodeAgent`] is a pure state machine that turns an [`Input`] into [`Output`]s. It takes the
+//! time as an argument, never reads a clock, and never blocks.
 
 mod address;
 mod admission;

@@ -1,4 +1,4 @@
-//! The Node object: registered once, patched when something changes.
+//! Registers the Node object and patches it when something changes.
 //!
 //! A heartbeat is a [`crate::Output::Heartbeat`], not a write. The agent writes only transitions.
 
@@ -23,24 +23,24 @@ use crate::admission::is_extended;
 use crate::context::{Context, Purpose};
 use crate::{NodeConfig, Output, reasons};
 
-/// The waits between tries to reach the API server.
+/// The initial and maximum backoff between attempts to reach the API server.
 const RETRY_INITIAL: Duration = Duration::from_millis(500);
 const RETRY_MAX: Duration = Duration::from_secs(30);
 
-/// How long a node that was silent waits for its deleted pods to end. Its other pods stay unready
-/// meanwhile.
+/// How long a node that was unreachable waits for its deleted pods to terminate. Its other pods
+/// stay unready in the meantime.
 const RETURN_WAIT: Duration = Duration::from_mins(1);
-/// A step that comes this late in that wait shows a paused process. Its watch is behind again, so
-/// the wait begins anew.
+/// A step that is this late during that wait indicates that the process was paused. The watch is
+/// then behind again, so the wait starts over.
 const LATE: Duration = Duration::from_secs(2);
 
-/// How many container images a node publishes. A name has less than 512 bytes.
+/// The maximum number of container images that a node publishes. Each name is under 512 bytes.
 const CONTAINER_IMAGES_MAX: usize = 128;
 
 /// The reason and the message of a pressure condition, and the reason of its transition's Event.
 type Words = [&'static str; 3];
 
-/// The types of the pressure conditions, each with its words for false and for true.
+/// The pressure condition types, each with its strings for `False` and for `True`.
 const PRESSURES: [(&str, [Words; 2]); 3] = [
     (
         "MemoryPressure",
@@ -89,54 +89,54 @@ const PRESSURES: [(&str, [Words; 2]); 3] = [
     ),
 ];
 
-/// The condition of a node one of whose runtimes is another program that may be missing, named as
-/// the node problem detector names it.
+/// The condition that reports an unavailable external runtime. The name comes from Node Problem
+/// Detector.
 const CONTAINER_RUNTIME_UNHEALTHY: &str = "ContainerRuntimeUnhealthy";
 
-/// How far the registration is.
+/// The progress of the Node's registration.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Registration {
-    /// The Node is to be created.
+    /// The Node needs to be created.
     #[default]
     Missing,
-    /// The Node already existed, and its labels and annotations need an update.
+    /// The Node already exists, and its labels and annotations need updating.
     Found,
     /// The Node is registered.
     Done,
 }
 
-/// The Node object's side of the agent.
+/// The part of the agent that maintains the Node object.
 #[derive(Debug)]
 pub(crate) struct NodeReport {
     registration: Registration,
-    /// The Ready value that the API server has; `None`: unknown, or another writer changed a
-    /// condition.
+    /// The Ready value that the API server has, or `None` if it is unknown or the status needs to
+    /// be sent again.
     acknowledged: Option<bool>,
     /// The pressure conditions that are true.
     pressure: BTreeSet<&'static str>,
     in_flight: Option<Sent>,
     backoff: Backoff,
-    /// The waits after writes of the status that succeeded but had no effect.
+    /// The backoff after status writes that succeeded but had no effect.
     undone: Backoff,
     retry: Option<Instant>,
-    /// Whether the wait of `retry` follows an outage of the API server, rather than a denial of
-    /// this write.
+    /// Whether `retry` is due to an API server outage rather than a denial of this write.
     waits_for_server: bool,
     /// The status and last transition of the conditions in the API, by type.
     observed: BTreeMap<String, (String, Timestamp)>,
-    /// The revision of the last answer. Earlier watch events are stale.
+    /// The revision of the last response. Earlier watch events are stale.
     revision: Revision,
     /// The revision of the last watch event.
     watched: Revision,
     returning: Option<Returning>,
-    /// How the runtimes are that are not always there.
+    /// The health of each external runtime: its version, or why it is unavailable.
     runtimes: BTreeMap<RuntimeKind, Result<String, String>>,
-    /// The patch that brings the extended resources of `allocatable` in line with `capacity`, where
-    /// clients advertise them.
+    /// The patch that aligns `allocatable` with `capacity` for extended resources that clients
+    /// advertise.
     advertised: BTreeMap<String, Value>,
-    /// The Node's labels or annotations need another update.
+    /// Whether the Node's labels or annotations need another update.
     has_new_metadata: bool,
-    /// The canonical names of the container images that pulls found, the oldest first.
+    /// The canonical names of the images that pulls have shown to be container images, oldest
+    /// first.
     container_images: VecDeque<(String, Pulled)>,
 }
 
@@ -149,11 +149,11 @@ enum Sent {
 }
 
 /// The wait of a node whose Ready condition is `Unknown`. The control plane may have replaced its
-/// pods, and they must end first.
+/// pods, and those must terminate first.
 #[derive(Debug)]
 struct Returning {
-    /// The revision of the agent's first write after the silence. A watch that has reached it has
-    /// told of the earlier deletions.
+    /// The revision of the agent's first write after it reconnected. Once the watch reaches it, all
+    /// earlier deletions have been delivered.
     revision: Revision,
     deadline: Instant,
     wakeup: Instant,
@@ -188,13 +188,13 @@ impl NodeReport {
         self.retry.or(returning.map(|returning| returning.wakeup))
     }
 
-    /// Whether the node waits for its deleted pods before it reports Ready.
+    /// Returns whether the node is waiting for its deleted pods before it reports Ready.
     pub(crate) fn is_returning(&self) -> bool {
         self.returning.is_some()
     }
 
-    /// Whether the API server has the Node as not Ready. The node lifecycle controller then marks
-    /// each ready pod as unready.
+    /// Returns whether the API server shows the Node as not Ready. The node lifecycle controller
+    /// then marks each ready pod as unready.
     pub(crate) fn is_unready(&self) -> bool {
         self.observed
             .get(READY)
@@ -207,12 +207,12 @@ impl NodeReport {
             .is_some_and(|(known, _)| known == status)
     }
 
-    /// Says that the node starts.
+    /// Emits the Event that the node is starting.
     pub(crate) fn begin(context: &mut Context<'_>) {
         event(context, reasons::STARTING, "Starting kubelet.".into());
     }
 
-    /// A runtime that is not always there can be used, or not.
+    /// Records whether an external runtime is usable.
     pub(crate) fn runtime_health(
         &mut self,
         runtime: RuntimeKind,
@@ -252,8 +252,8 @@ impl NodeReport {
         annotations.extend(value.map(|value| (IMAGE_IMPORTS.to_owned(), value)));
     }
 
-    /// Publishes what a pull has shown about an image, because the scheduler cannot tell a
-    /// container from WebAssembly by its name.
+    /// Publishes what a pull has revealed about an image, because the scheduler cannot tell a
+    /// container image from WebAssembly by its name.
     pub(crate) fn pulled(
         &mut self,
         pull: PullId,
@@ -303,16 +303,16 @@ impl NodeReport {
         self.acknowledged = None;
     }
 
-    /// Ends the wait after an outage, because the API server takes writes again. No pod is ready
-    /// before its Node is.
+    /// Ends the backoff after an outage, because the API server is accepting writes again. This
+    /// matters because no pod can be ready before its Node is.
     pub(crate) fn retry_now(&mut self) {
         if self.waits_for_server {
             self.retry = None;
         }
     }
 
-    /// Sends pending changes, one request at a time. `must_wait` says whether a node that was
-    /// silent waits for its pods.
+    /// Sends pending changes, one request at a time. `must_wait` returns whether a node that was
+    /// unreachable should wait for its pods.
     pub(crate) fn advance(
         &mut self,
         ready: bool,
@@ -353,6 +353,8 @@ impl NodeReport {
         context: &mut Context<'_>,
     ) {
         let Some(returning) = &mut self.returning else {
+            // Write something harmless to learn the current revision. The watch must catch up with
+            // it before the node may report Ready.
             let condition = json!({"type": READY, "lastHeartbeatTime": context.now.wall.rfc3339()});
             return self.patch_status(
                 &json!({"conditions": [condition]}),
@@ -366,7 +368,7 @@ impl NodeReport {
         } else {
             returning.deadline
         };
-        // The events of pods follow the Node's, so only a tick shows that they have all come.
+        // Pod events arrive after the Node's, so only a tick shows that all of them are in.
         if returning.wakeup <= context.now.mono && context.shared.quiet {
             self.returning = None;
             self.send_status(ready, context);
@@ -396,7 +398,8 @@ impl NodeReport {
     fn update_labels(&mut self, context: &mut Context<'_>) {
         let config = &context.shared.config;
         let mut metadata = metadata(config);
-        // Another program may have run this node before, with other interfaces and images.
+        // A different binary may have run this node before, with other interfaces and images. A
+        // null in a merge patch deletes the key.
         for key in stale_labels(context) {
             metadata["labels"][key] = Value::Null;
         }
@@ -433,7 +436,7 @@ impl NodeReport {
         self.in_flight = Some(sent);
     }
 
-    /// The type, the status and the words of each pressure condition.
+    /// Returns the type, status and strings of each pressure condition.
     fn pressures(&self) -> impl Iterator<Item = (&'static str, &'static str, Words)> {
         PRESSURES.into_iter().map(|(kind, [plenty, short])| {
             if self.pressure.contains(kind) {
@@ -467,7 +470,7 @@ impl NodeReport {
         }
     }
 
-    /// The Node changed in the API.
+    /// Handles a watch event for a Node.
     pub(crate) fn watch(&mut self, node: &Object, deleted: bool, context: &mut Context<'_>) {
         if *node.key().name != *context.shared.config.name {
             return;
@@ -502,7 +505,7 @@ impl NodeReport {
             ))
         };
         self.observed = status.conditions().filter_map(observed).collect();
-        // After a silence, the node lifecycle controller overwrites the conditions with `Unknown`.
+        // The node lifecycle controller sets the conditions of an unreachable node to `Unknown`.
         let is = |kind: &str, status: &str| {
             self.observed
                 .get(kind)
@@ -535,7 +538,7 @@ impl NodeReport {
         }
     }
 
-    /// The API server answered.
+    /// Handles the API server's response.
     pub(crate) fn answered(&mut self, response: &Response, context: &mut Context<'_>) {
         let Some(sent) = self.in_flight.take() else {
             return;
@@ -543,11 +546,12 @@ impl NodeReport {
         let node = response.value();
         let revision =
             Revision::parse(Node(&node).metadata().resource_version()).unwrap_or_default();
-        // The watch may already have delivered another writer's later write, which then counts.
+        // The watch may already have delivered a later write by someone else, which takes
+        // precedence.
         let newest = revision >= self.revision;
         self.revision = self.revision.max(revision);
-        // Only an accepted status resets the back-off. The other writes merely lead up to it, and
-        // it may be refused again.
+        // Only an accepted status resets the backoff. The other writes merely lead up to the
+        // status, which may be rejected again.
         match (sent, response.status) {
             (Sent::Creation, 409) => self.registration = Registration::Found,
             (Sent::Creation | Sent::Metadata, 200..300) => {
@@ -576,8 +580,8 @@ impl NodeReport {
                 }
             }
             (_, code) => {
-                // The Node is gone, unless a webhook chose this code for its denial. So this case
-                // waits, too.
+                // A 404 means that the Node was deleted, unless a webhook chose this code for its
+                // denial. Back off in this case too, to avoid a hot loop.
                 if code == 404 {
                     self.registration = Registration::Missing;
                     self.acknowledged = None;
@@ -595,7 +599,7 @@ impl NodeReport {
             return;
         }
         let wait = self.undone.next_wait();
-        // Once is no sign of that: a change of the node may have crossed the write.
+        // A single occurrence proves nothing, because another change may have raced with the write.
         if wait > RETRY_INITIAL {
             self.retry = Some(now + wait);
             self.waits_for_server = false;
@@ -637,6 +641,7 @@ fn event(context: &mut Context<'_>, reason: &'static str, message: String) {
 fn record(context: &mut Context<'_>, event_type: EventType, reason: &'static str, message: String) {
     let name = context.shared.config.name.as_str();
     context.out.push(Output::Event(EventRecord {
+        // Like the kubelet, use the node's name as the UID.
         regarding: ObjectKey::new(NODES, "", name),
         uid: Some(Uid::from(name)),
         field_path: None,
@@ -646,7 +651,8 @@ fn record(context: &mut Context<'_>, event_type: EventType, reason: &'static str
     }));
 }
 
-/// Whether the external runtimes are usable, with a message; `None` if the node has none.
+/// Returns whether the external runtimes are usable, with a message, or `None` if the node has
+/// none.
 fn runtime_health(
     runtimes: &BTreeMap<RuntimeKind, Result<String, String>>,
 ) -> Option<(bool, String)> {
@@ -661,13 +667,13 @@ fn runtime_health(
     })
 }
 
-/// The labels that a node registers with.
+/// Returns the labels that a node registers with.
 pub(crate) fn labels(config: &NodeConfig) -> BTreeMap<String, String> {
     let mut labels = config.labels.clone();
     labels.insert(HOSTNAME_LABEL.into(), config.name.clone());
     labels.insert(ARCH_LABEL.into(), config.architecture.clone());
-    // Charts select `linux` to avoid Windows containers. A guest sees the same WASI on every
-    // system.
+    // Helm charts select `linux` to avoid Windows containers. A guest sees the same WASI on every
+    // operating system, so every node claims it.
     labels.insert(OS_LABEL.into(), "linux".into());
     if config.operating_system != "linux" {
         labels.insert(HOST_OS_LABEL.into(), config.operating_system.clone());
@@ -675,7 +681,7 @@ pub(crate) fn labels(config: &NodeConfig) -> BTreeMap<String, String> {
     labels
 }
 
-/// The labels of the Node that name an interface which this node does not offer.
+/// Returns the Node's labels that advertise an interface that this node does not offer.
 fn stale_labels<'a>(context: &'a Context<'_>) -> impl Iterator<Item = &'a String> {
     let named = context
         .shared
@@ -716,6 +722,7 @@ fn status(config: &NodeConfig, ready: bool, report: &NodeReport, now: Timestamp)
         allocatable[name] = amount.clone();
     }
     let condition = |kind: &str, status: &str, reason: &str, message: &str| {
+        // `lastTransitionTime` must only change when the status does.
         let same = report
             .observed
             .get(kind)
@@ -781,7 +788,7 @@ fn status(config: &NodeConfig, ready: bool, report: &NodeReport, now: Timestamp)
             "architecture": config.architecture,
         },
     });
-    // A fake runtime takes every handler, so its node lists none.
+    // A fake runtime accepts every handler, so its node lists none.
     if config.runtimes.values().all(|info| info.handlers.is_some()) {
         let usable = config
             .runtimes

@@ -1,5 +1,5 @@
-//! The ConfigMaps, Secrets, claims, volumes, Services and RuntimeClasses that the API server told
-//! of.
+//! The agent's cache of ConfigMaps, Secrets, PersistentVolumeClaims, PersistentVolumes, Services
+//! and RuntimeClasses.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -17,13 +17,14 @@ use serde_json::Value;
 use crate::ObjectCheckpoint;
 use crate::spec::pod_spec::non_empty;
 
-/// The fields of a Service that become variables of containers.
+/// The fields of a Service that become environment variables.
 const LINKED: Fields = Fields::Only(&[(
     "spec",
     Fields::Only(&[("clusterIP", Fields::All), ("ports", Fields::All)]),
 )]);
 
-/// The objects that pods read, by key. It holds only watched objects, so the API server bounds it.
+/// The objects that pods read, by key. It holds only watched objects, so the API server limits its
+/// size.
 #[derive(Debug, Default)]
 pub(crate) struct Objects {
     by_key: BTreeMap<ObjectKey, Known>,
@@ -32,8 +33,7 @@ pub(crate) struct Objects {
 #[derive(Debug)]
 struct Known {
     object: Arc<Object>,
-    /// Decoded at the first use and shared, because pods may refer to one object thousands of
-    /// times.
+    /// Decoded on first use and shared, because pods may refer to one object thousands of times.
     data: OnceLock<Data>,
 }
 
@@ -41,7 +41,7 @@ struct Known {
 pub(crate) type Data = BTreeMap<String, Bytes>;
 
 impl Objects {
-    /// Whether objects of a resource are kept here.
+    /// Returns whether objects of this resource are cached.
     pub(crate) fn keeps(resource: &GroupResource) -> bool {
         [
             CONFIG_MAPS,
@@ -54,7 +54,7 @@ impl Objects {
         .contains(resource)
     }
 
-    /// Takes an object, unless a newer state of it is known.
+    /// Stores an object, unless a newer revision is already cached.
     pub(crate) fn insert(&mut self, object: Arc<Object>) {
         let known = self.by_key.get(object.key());
         if known.is_none_or(|known| known.object.revision() <= object.revision()) {
@@ -68,7 +68,7 @@ impl Objects {
         }
     }
 
-    /// Whether it has exactly this state of an object.
+    /// Returns whether exactly this state of the object is cached.
     pub(crate) fn has(&self, object: &Arc<Object>) -> bool {
         self.by_key
             .get(object.key())
@@ -79,7 +79,7 @@ impl Objects {
         self.by_key.remove(key);
     }
 
-    /// The data of a ConfigMap, `binaryData` included.
+    /// Returns a ConfigMap's data, including `binaryData`.
     pub(crate) fn config_map(&self, namespace: &str, name: &str) -> Option<&Data> {
         let known = self
             .by_key
@@ -96,7 +96,7 @@ impl Objects {
         }))
     }
 
-    /// The data of a Secret, decoded.
+    /// Returns a Secret's decoded data.
     pub(crate) fn secret(&self, namespace: &str, name: &str) -> Option<&Data> {
         let known = self.by_key.get(&ObjectKey::new(SECRETS, namespace, name))?;
         Some(
@@ -106,7 +106,7 @@ impl Objects {
         )
     }
 
-    /// The type and the data of a Secret, decoded.
+    /// Returns a Secret's type and decoded data.
     pub(crate) fn secret_of_type(&self, namespace: &str, name: &str) -> Option<(String, &Data)> {
         let object = self
             .by_key
@@ -119,7 +119,7 @@ impl Objects {
         Some((kind, self.secret(namespace, name)?))
     }
 
-    /// The handler of a RuntimeClass.
+    /// Returns the handler of a RuntimeClass.
     pub(crate) fn runtime_handler(&self, class: &str) -> Option<String> {
         let object = self
             .by_key
@@ -129,19 +129,19 @@ impl Objects {
         object["handler"].as_str().map(str::to_owned)
     }
 
-    /// Any object, decoded.
+    /// Returns any cached object as JSON.
     pub(crate) fn value(&self, key: &ObjectKey) -> Option<Value> {
         self.by_key.get(key).map(|known| known.object.value(None))
     }
 
-    /// The address and ports of one Service.
+    /// Returns the cluster IP and ports of a Service.
     pub(crate) fn service(&self, namespace: &str, name: &str) -> Option<Value> {
         self.by_key
             .get(&ObjectKey::new(SERVICES, namespace, name))
             .map(|service| service.object.fields(LINKED))
     }
 
-    /// The Services of a namespace with their names, in name order.
+    /// Returns the Services of a namespace with their names, sorted by name.
     pub(crate) fn services<'a>(
         &'a self,
         namespace: &'a str,
@@ -152,7 +152,7 @@ impl Objects {
             .map(|(key, service)| (&*key.name, service.object.fields(LINKED)))
     }
 
-    /// The objects that pods read, for the checkpoint: `wanted` says of which key.
+    /// Returns the objects whose keys satisfy `wanted`, for the checkpoint.
     pub(crate) fn checkpoint(&self, wanted: impl Fn(&ObjectKey) -> bool) -> Vec<ObjectCheckpoint> {
         self.by_key
             .iter()
@@ -164,7 +164,7 @@ impl Objects {
             .collect()
     }
 
-    /// Takes an object of a checkpoint, unless it is known already.
+    /// Stores an object from a checkpoint, unless a newer revision is already cached.
     pub(crate) fn restore(&mut self, checkpoint: ObjectCheckpoint) {
         let metadata = AnyObject(&checkpoint.object).metadata();
         let key = ObjectKey::new(
@@ -190,7 +190,7 @@ impl Objects {
     }
 }
 
-/// The entries of a map whose values are in base64.
+/// Decodes a map with base64 values, skipping invalid entries.
 fn decoded(map: StringMap<'_>) -> impl Iterator<Item = (String, Bytes)> {
     map.entries()
         .filter_map(|(key, text)| Some((key.into(), STANDARD.decode(text).ok()?.into())))

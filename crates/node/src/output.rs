@@ -9,11 +9,11 @@ use coracle_runtime::{RuntimeCommand, Usage};
 
 use crate::{Checkpoint, RequestId};
 
-/// The sign of life of a node, every ten seconds. It is never stored: Leases are made from it on
-/// read.
+/// A node's periodic heartbeat, sent every ten seconds by default. It is never stored. Leases are
+/// synthesized from it on read.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Heartbeat {
-    /// The last measured usage of the node's containers, by the text of their
+    /// The last measured usage of the node's containers, keyed by the string form of their
     /// [`coracle_runtime::ContainerId`].
     pub usage: BTreeMap<String, Usage>,
 }
@@ -22,23 +22,22 @@ pub struct Heartbeat {
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub enum Output {
-    /// A request to the API server, to be answered with [`crate::Input::Answer`].
+    /// A request to the API server. The driver must respond with [`crate::Input::Answer`].
     Request(RequestId, Request),
     /// A command for the runtime.
     Runtime(RuntimeCommand),
-    /// A checkpoint that replaces the previous one. It holds Secrets, so the driver must seal it.
-    /// The agent gives no other checkpoint before [`crate::Input::CheckpointSaved`].
+    /// A checkpoint that replaces the previous one. It contains Secrets, so the driver must encrypt
+    /// it. The agent emits no further checkpoint before [`crate::Input::CheckpointSaved`].
     Checkpoint(Checkpoint),
     /// An Event to record, with the component `kubelet` and the node as its host. The driver's
     /// recorder counts repetitions.
     Event(EventRecord),
     /// The node is alive.
     Heartbeat(Heartbeat),
-    /// A pod has this address from now on, or (`None`) no pod has.
+    /// An IP address was assigned to a pod or released.
     RouteChanged {
-        /// The address.
         address: IpAddr,
-        /// The pod.
+        /// The pod that now has the address, or `None` if it was released.
         pod: Option<Uid>,
     },
 }

@@ -1,8 +1,8 @@
-//! One pod of the node, from its sandbox to its removal: the order among its containers, and its
-//! end.
+//! The state machine of one pod, from creating its sandbox to its removal. It orders the pod's
+//! containers and handles its termination.
 //!
-//! The agent gives the worker its inputs and then advances it. Advancing does all possible work, so
-//! a lost or repeated wake-up changes nothing.
+//! The agent passes inputs to the worker and then advances it. Advancing does all the work that is
+//! possible, so a lost or repeated wakeup is harmless.
 
 mod report;
 mod resize;
@@ -37,44 +37,43 @@ use restart_all::RestartAll;
 use setup::{Sandbox, VolumeState};
 use tokens::Tokens;
 
-/// The least time that a sidecar has to exit after the other containers have used up the grace
+/// The minimum time that a sidecar has to exit after the other containers have used up the grace
 /// period.
 const LEAST_SIDECAR_GRACE: Duration = Duration::from_secs(2);
 
-/// The grace period of an evicted pod, as kubelets give it.
+/// The grace period of an evicted pod, as in the kubelet.
 const EVICTION_GRACE: Duration = Duration::from_secs(1);
 
-/// The message for a container that never started in a pod that ends.
+/// The message for a container that never started in a terminated pod.
 const NEVER_STARTED: &str = "The container could not be located when the pod was terminated";
 
-/// Where a pod is on its way.
+/// The stage of a pod's lifecycle.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
-    /// Its sandbox and its volumes are made.
+    /// The sandbox and volumes are being created.
     Preparing,
-    /// Its containers run.
+    /// The containers are running.
     Running,
-    /// Its containers are stopped; killed at the deadline.
+    /// The containers are being stopped, and are killed at the deadline.
     Stopping { deadline: Instant },
-    /// Nothing of it runs or will run again.
+    /// No container is running or will run again.
     Ended,
 }
 
-/// Why the node ended a pod.
+/// The reason why the node terminated a pod.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Verdict {
     /// `status.reason`.
     pub(crate) reason: &'static str,
     /// `status.message`.
     pub(crate) message: String,
-    /// Whether it was never taken: then there is nothing to say of its containers.
+    /// Whether the pod was never admitted, in which case it has no container statuses.
     pub(crate) rejected: bool,
-    /// Whether the node's shortage is the cause, and no limit of the pod's own. The pod then gets
-    /// the condition `DisruptionTarget`.
+    /// Whether the cause was node pressure rather than the pod's own limits. The pod then gets the
+    /// `DisruptionTarget` condition.
     pub(crate) disrupted: bool,
 }
 
-/// One pod.
 #[derive(Debug)]
 pub(crate) struct PodWorker {
     /// The pod, with the resources that the node has allocated.
@@ -82,11 +81,11 @@ pub(crate) struct PodWorker {
     resize: Resize,
     restart: RestartAll,
     step: Step,
-    /// The runtime of its sandbox, once chosen.
+    /// The sandbox's runtime, once chosen.
     runtime: Option<RuntimeKind>,
-    /// The runtime of all its containers, if the pod cannot mix runtimes.
+    /// The runtime of all containers, if the pod cannot mix runtimes.
     only: Option<RuntimeKind>,
-    /// `status.podIP`; it stays in the status when the pool has it back.
+    /// `status.podIP`, which stays in the status after the address has been released.
     address: Option<IpAddr>,
     holds_address: bool,
     sandbox: Sandbox,
@@ -96,24 +95,24 @@ pub(crate) struct PodWorker {
     /// The objects that the pod reads, sorted.
     references: Box<[ObjectKey]>,
     has_storage_limits: bool,
-    /// An Event has said that some of the pod's files cannot be measured.
+    /// Whether an Event has reported that some of the pod's files cannot be measured.
     has_unmeasured_files: bool,
     has_readiness_gates: bool,
-    /// An object that the pod references has changed.
+    /// Whether an object that the pod references has changed.
     objects_changed: bool,
     initialized: bool,
     started_at: Timestamp,
-    /// `status.reason` and `message`, where the node ended it.
+    /// `status.reason` and `status.message`, if the node terminated the pod.
     verdict: Option<Verdict>,
-    /// The API server wants it gone.
+    /// Whether the pod's deletion has been requested.
     deleting: bool,
-    /// The API server does not have it any more.
+    /// Whether the pod no longer exists in the API.
     gone: bool,
     report: Report,
 }
 
 impl PodWorker {
-    /// A worker for a pod that the API server has, or (`kept`) that ran here before.
+    /// Creates a worker for a pod. `kept` is the pod's checkpoint if it ran here before.
     pub(crate) fn new(
         pod: Arc<PodView>,
         kept: Option<PodCheckpoint>,
@@ -121,6 +120,8 @@ impl PodWorker {
         context: &mut Context<'_>,
     ) -> Self {
         let mut resize = Resize::default();
+        // The spec may have been resized while the agent was down. Keep the checkpointed size until
+        // the node has allocated the new one.
         let pod = match &kept {
             Some(kept) => resize.hold_back(pod, &value_of(&kept.pod)),
             None => pod,
@@ -171,7 +172,7 @@ impl PodWorker {
         worker
     }
 
-    /// A guest's call failed at the pod's key-value server.
+    /// Reports that a guest's call to the pod's key-value server failed.
     pub(crate) fn key_value_failed(&self, message: String, context: &mut Context<'_>) {
         context.event(
             &self.pod,
@@ -182,7 +183,7 @@ impl PodWorker {
         );
     }
 
-    /// Refuses a pod that the node has no place for: it fails without ever beginning.
+    /// Rejects a pod that failed admission. The pod fails without ever starting.
     pub(crate) fn reject(&mut self, rejection: Rejection, context: &mut Context<'_>) {
         let Rejection { reason, message } = rejection;
         let told = format!("Pod was rejected: {message}");
@@ -197,13 +198,13 @@ impl PodWorker {
         self.sandbox = Sandbox::Removed;
     }
 
-    /// Whether it is new here, so that the node may still refuse it.
+    /// Returns whether the pod is new to this node, and so still subject to admission.
     pub(crate) fn is_new(&self) -> bool {
         let begun = self.pod.status().start_time().is_some();
         !begun && !self.deleting && self.step == Step::Preparing && self.sandbox == Sandbox::None
     }
 
-    /// Whether it takes up room on the node.
+    /// Returns whether the pod counts against the node's resources.
     pub(crate) fn counts(&self) -> bool {
         !self.gone && self.step != Step::Ended
     }
@@ -260,6 +261,8 @@ impl PodWorker {
             let newest = newest.or_else(|| found.map(ContainerCheckpoint::found));
             let Some(mut newest) = newest else { continue };
             let found = found.filter(|found| Some(found.id.instance) >= newest.instance);
+            // The runtime has a later instance than any record, so the recorded state describes its
+            // predecessor.
             if let Some(found) = found.filter(|found| Some(found.id.instance) > newest.instance) {
                 newest.instance = Some(found.id.instance);
                 newest.started = false;
@@ -269,6 +272,8 @@ impl PodWorker {
             container.restore(newest, found, &pod, context);
         }
         self.restart.has_happened = self.containers.iter().any(Container::was_reset);
+        // Work out how far initialization got. If nothing is running and main containers have yet
+        // to run, the init containers run again.
         if self.containers.iter().any(Container::is_alive) {
             self.initialized = self
                 .containers
@@ -289,22 +294,21 @@ impl PodWorker {
         &self.pod
     }
 
-    /// Whether it reads this ConfigMap or Secret.
+    /// Returns whether the pod reads this object.
     pub(crate) fn reads(&self, key: &ObjectKey) -> bool {
         self.references.binary_search(key).is_ok()
     }
 
-    /// Whether the worker has finished and can be dropped.
+    /// Returns whether the worker has finished and can be dropped.
     pub(crate) fn is_over(&self) -> bool {
         self.gone && self.step == Step::Ended && self.sandbox == Sandbox::Removed
     }
 
-    /// Whether any of its containers runs.
     pub(crate) fn has_running_container(&self) -> bool {
         self.containers.iter().any(Container::is_alive)
     }
 
-    /// The pod's checkpoint; `None` once the pod is over.
+    /// Returns the pod's checkpoint, or `None` if it no longer needs one.
     pub(crate) fn checkpoint(&self, now: coracle_base::Now) -> Option<PodCheckpoint> {
         // Until the API server has the final phase, only the checkpoint keeps the next agent from
         // running the pod again.
@@ -328,20 +332,21 @@ impl PodWorker {
         })
     }
 
-    /// The wall clock has jumped. The next advance checks the active deadline.
+    /// Handles a jump of the wall clock. The next advance checks the active deadline.
     pub(crate) fn clock_jumped(&mut self, now: coracle_base::Now) {
         self.tokens.clock_jumped(now);
     }
 
-    /// Makes the pod's tokens due.
+    /// Makes the pod's tokens due for renewal.
     pub(crate) fn renew_tokens(&mut self, now: Instant) {
         self.tokens.renew(now);
     }
 
-    /// When it wants to be advanced again.
+    /// Returns when the worker next needs to be advanced.
     pub(crate) fn next_wakeup(&self, now: coracle_base::Now) -> Option<Instant> {
-        // The others are not advanced before the init containers are over, but for the one whose
-        // image decides the runtime. Containers that were taken over wait for their sandbox, too.
+        // Only count the timers of containers that an advance would act on. Main containers wait
+        // for the init containers, except while their images decide the runtime. Adopted containers
+        // also wait for the sandbox.
         let all = self.initialized || self.runtime.is_none();
         let any = self.step != Step::Preparing || self.runtime.is_none();
         let advanced = self
@@ -371,8 +376,8 @@ impl PodWorker {
             .min()
     }
 
-    /// Whether the pod just runs and has reported so. Then neither the answer to that report nor
-    /// its echo needs an advance.
+    /// Returns whether the pod is simply running and has reported that. In this state, neither the
+    /// response to the report nor its watch event needs an advance.
     pub(crate) fn is_steady(&self) -> bool {
         self.step == Step::Running
             && !self.objects_changed
@@ -384,8 +389,8 @@ impl PodWorker {
                 .all(|c| c.step == ContainerStep::Running || c.has_succeeded())
     }
 
-    /// Takes a change of a steady pod's status without decoding the pod. `false`: the change needs
-    /// [`Self::update`].
+    /// Handles a status change of a steady pod without decoding the pod. Returns `false` if the
+    /// change needs [`Self::update`].
     pub(crate) fn take_echo(&mut self, object: &Arc<Object>) -> bool {
         if self.has_readiness_gates || !self.is_steady() {
             return false;
@@ -398,7 +403,7 @@ impl PodWorker {
         self.report.is_current()
     }
 
-    /// The pod changed in the API.
+    /// Handles a change to the pod in the API.
     pub(crate) fn update(&mut self, pod: Arc<PodView>, context: &mut Context<'_>) {
         let pod = self.resize.hold_back(pod, self.pod.value());
         let before = std::mem::replace(&mut self.pod, Arc::clone(&pod));
@@ -410,6 +415,7 @@ impl PodWorker {
         self.objects_changed |= (is_held || volume::shows_pod(&pod)) && !pod.is_told_as(&before);
         self.report.compare(pod.revision, pod.status());
         let crash_loop_max = context.shared.config.crash_loop_max;
+        // Any additional containers are ephemeral containers, which can only be appended.
         for (role, spec) in pod.containers().skip(self.containers.len()) {
             let mut container = Container::new(role, spec, &pod, crash_loop_max);
             container.only = self.only;
@@ -436,21 +442,22 @@ impl PodWorker {
         }
     }
 
-    /// The API server does not have it any more: it ends, and nothing is reported.
+    /// Handles the pod's removal from the API. The pod is stopped, and nothing more is reported.
     pub(crate) fn removed_from_api(&mut self, context: &mut Context<'_>) {
         self.gone = true;
         self.deleting = true;
         self.begin_stop(self.pod.deletion_grace(), context);
     }
 
-    /// A ConfigMap or Secret that it reads changed.
+    /// Notes that an object that the pod reads has changed.
     pub(crate) fn object_changed(&mut self) {
         self.objects_changed = true;
     }
 
-    /// Does all that can be done now.
+    /// Does all the work that is possible now.
     pub(crate) fn advance(&mut self, context: &mut Context<'_>) {
         self.check_active_deadline(context);
+        // These are separate `if`s, so that a pod can pass through several steps in one call.
         if self.step == Step::Preparing {
             self.prepare(context);
         }
@@ -500,6 +507,8 @@ impl PodWorker {
                 container.objects_changed(&pod, address, context);
             }
         }
+        // Init containers come first, and each one gates the next. Once the pod is initialized it
+        // stays so, even if a sidecar restarts.
         let mut may_begin = true;
         for container in &mut self.containers {
             if container.role == Role::Main {
@@ -534,7 +543,7 @@ impl PodWorker {
             .filter(|container| container.role == Role::Main)
     }
 
-    /// Begins to stop the containers, or shortens their grace.
+    /// Starts stopping the containers, or shortens their grace period.
     fn begin_stop(&mut self, grace: Duration, context: &mut Context<'_>) {
         let asked = context.now.mono + grace;
         let deadline = match self.step {
@@ -545,7 +554,7 @@ impl PodWorker {
         self.step = Step::Stopping { deadline };
     }
 
-    /// Stops the containers, and when they have ended the sidecars, last first.
+    /// Stops the containers. Once they have exited, stops the sidecars in reverse order.
     fn advance_stopping(&mut self, context: &mut Context<'_>) {
         let Step::Stopping { deadline } = self.step else {
             return;
@@ -570,7 +579,7 @@ impl PodWorker {
             .filter(|container| container.role == Role::Sidecar)
         {
             if waits && grace > Duration::ZERO {
-                // It still serves the others; its probes and hooks go on.
+                // The sidecar is still serving other containers, so its probes and hooks continue.
                 container.advance_if_running(&pod, address, context);
             } else if container.is_alive() && container.is_stopping() {
                 container.advance_stop(&pod, context);
@@ -620,12 +629,12 @@ impl PodWorker {
         }
     }
 
-    /// Whether the node must measure the pod's disk usage.
+    /// Returns whether the node must measure the pod's disk usage.
     pub(crate) fn limits_storage(&self) -> bool {
         self.step == Step::Running && self.has_storage_limits
     }
 
-    /// Takes the pod's disk usage, and evicts the pod if it exceeds a limit.
+    /// Handles the pod's disk usage, and evicts the pod if it exceeds a limit.
     pub(crate) fn storage_measured(&mut self, used: &StorageUse, context: &mut Context<'_>) {
         self.note_measurement(used.error.as_deref(), context);
         if !used.is_enforced
@@ -636,7 +645,7 @@ impl PodWorker {
         }
     }
 
-    /// Records an Event for the first measurement that has missed files.
+    /// Emits an Event the first time that a measurement misses some files.
     pub(crate) fn note_measurement(&mut self, error: Option<&str>, context: &mut Context<'_>) {
         if let Some(error) = error
             && !std::mem::replace(&mut self.has_unmeasured_files, true)
@@ -652,7 +661,7 @@ impl PodWorker {
         }
     }
 
-    /// Whether the pod has not ended, and the node has not evicted it yet.
+    /// Returns whether the pod has neither terminated nor been evicted.
     pub(crate) fn is_evictable(&self) -> bool {
         self.step != Step::Ended
             && self
@@ -661,12 +670,12 @@ impl PodWorker {
                 .is_none_or(|verdict| verdict.reason != reasons::EVICTED)
     }
 
-    /// Whether the runtime has removed the pod's containers and files.
+    /// Returns whether the runtime has removed the pod's containers and files.
     pub(crate) fn is_cleaned_up(&self) -> bool {
         self.sandbox == Sandbox::Removed
     }
 
-    /// Ends the pod as `Evicted`. [`Verdict`] explains the arguments.
+    /// Terminates the pod as `Evicted`. See [`Verdict`] for the arguments.
     pub(crate) fn evict(&mut self, message: String, disrupted: bool, context: &mut Context<'_>) {
         context.event(
             &self.pod,
@@ -684,7 +693,7 @@ impl PodWorker {
         self.begin_stop(EVICTION_GRACE, context);
     }
 
-    /// An image is there, or cannot be had.
+    /// Handles the result of an image pull.
     pub(crate) fn image_answered(
         &mut self,
         pull: PullId,
@@ -703,7 +712,8 @@ impl PodWorker {
         }
     }
 
-    /// The image of this canonical name has changed. Returns whether a container waits for it.
+    /// Handles a change to the image with this canonical name. Returns whether a container was
+    /// waiting for it.
     pub(crate) fn image_changed(&mut self, name: &str, now: Instant) -> bool {
         let mut waits = false;
         for container in &mut self.containers {
@@ -712,7 +722,7 @@ impl PodWorker {
         waits
     }
 
-    /// An image is being fetched.
+    /// Reports that the runtime has started fetching an image.
     pub(crate) fn image_pulling(&mut self, pull: PullId, context: &mut Context<'_>) {
         let pod = Arc::clone(&self.pod);
         for container in self
@@ -724,7 +734,7 @@ impl PodWorker {
         }
     }
 
-    /// The ids of the images that its containers have.
+    /// Returns the IDs of the images that the pod's containers are using.
     pub(crate) fn images(&self) -> impl Iterator<Item = &str> {
         let there = self.sandbox != Sandbox::Removed;
         self.containers
@@ -739,7 +749,7 @@ impl PodWorker {
             .find(|container| container.spec.name == name)
     }
 
-    /// A container was created, or why not.
+    /// Handles the result of creating a container.
     pub(crate) fn created(
         &mut self,
         id: &ContainerId,
@@ -752,7 +762,7 @@ impl PodWorker {
         }
     }
 
-    /// The driver answered the checkpoint that an instance's start waits for.
+    /// Passes the result of a checkpoint write to the instance that was waiting for it.
     pub(crate) fn checkpoint_saved(
         &mut self,
         id: &ContainerId,
@@ -765,7 +775,7 @@ impl PodWorker {
         }
     }
 
-    /// The runtime compiles a container's image.
+    /// Reports that the runtime is compiling a container's image.
     pub(crate) fn compiling(
         &mut self,
         id: &ContainerId,
@@ -778,7 +788,7 @@ impl PodWorker {
         }
     }
 
-    /// Reports a warning of the runtime about a new container.
+    /// Reports a warning from the runtime about a container.
     pub(crate) fn warn(
         &mut self,
         id: &ContainerId,
@@ -792,7 +802,7 @@ impl PodWorker {
         }
     }
 
-    /// A container was started, or why not.
+    /// Handles the result of starting a container.
     pub(crate) fn started(
         &mut self,
         id: &ContainerId,
@@ -807,7 +817,7 @@ impl PodWorker {
         }
     }
 
-    /// A container ended.
+    /// Handles the exit of a container.
     pub(crate) fn exited(&mut self, id: &ContainerId, exit: Exit, context: &mut Context<'_>) {
         let pod = Arc::clone(&self.pod);
         if let Some(container) = self.container(&id.container) {
@@ -815,21 +825,21 @@ impl PodWorker {
         }
     }
 
-    /// A container listens.
+    /// Records that a container is listening.
     pub(crate) fn is_listening(&mut self, id: &ContainerId) {
         if let Some(container) = self.container(&id.container) {
             container.is_listening(id);
         }
     }
 
-    /// The program of a container said whether it is ready.
+    /// Records the readiness that a container's guest reported.
     pub(crate) fn readiness_said(&mut self, id: &ContainerId, ready: bool) {
         if let Some(container) = self.container(&id.container) {
             container.readiness_said(id, ready);
         }
     }
 
-    /// A probe or a hook was answered.
+    /// Handles the result of a probe or hook.
     pub(crate) fn probed(&mut self, id: ProbeId, result: &ProbeResult, context: &mut Context<'_>) {
         let (pod, Some(address)) = (Arc::clone(&self.pod), self.address) else {
             return;

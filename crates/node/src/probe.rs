@@ -1,6 +1,6 @@
 //! Schedules probes and applies their thresholds. The runtime executes them.
 //!
-//! Source of the rules:
+//! The rules come from
 //! <https://kubernetes.io/docs/concepts/configuration/liveness-readiness-startup-probes/> and the
 //! kubelet's prober.
 
@@ -13,7 +13,6 @@ use serde_json::Value;
 
 use crate::spec::pod_spec::non_empty;
 
-/// Which of a container's probes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ProbeKind {
     Startup,
@@ -22,7 +21,7 @@ pub(crate) enum ProbeKind {
 }
 
 impl ProbeKind {
-    /// How Event messages name it.
+    /// Returns the name used in Event messages.
     pub(crate) const fn title(self) -> &'static str {
         match self {
             Self::Startup => "Startup",
@@ -32,20 +31,20 @@ impl ProbeKind {
     }
 }
 
-/// A probe's verdict, once a result has repeated up to its threshold.
+/// A probe's verdict, reached once the same result has repeated often enough to meet its threshold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
     Passed,
     Failed,
 }
 
-/// One probe of one container.
+/// The state of one of a container's probes.
 #[derive(Clone, Debug)]
 pub(crate) struct Prober {
     pub(crate) kind: ProbeKind,
     pub(crate) action: Result<ProbeAction, String>,
     pub(crate) timeout: Duration,
-    /// The grace of a kill that this probe leads to, instead of the pod's.
+    /// Overrides the pod's grace period when this probe causes a restart.
     pub(crate) grace: Option<Duration>,
     initial_delay: Duration,
     period: Duration,
@@ -90,19 +89,18 @@ impl Prober {
         self.next = self.earliest;
     }
 
-    /// Skips the rest of the current period. The initial delay still holds, and an ended prober
-    /// stays ended.
+    /// Skips the rest of the current period. The initial delay still applies, and a stopped prober
+    /// stays stopped.
     pub(crate) fn skip_period(&mut self) {
         self.next = self.next.and(self.earliest);
     }
 
-    /// No more probing until [`Self::begin`].
+    /// Stops probing until the next [`Self::begin`].
     pub(crate) fn end(&mut self) {
         self.next = None;
         self.in_flight = None;
     }
 
-    /// Whether it has begun and not ended.
     pub(crate) fn is_active(&self) -> bool {
         self.next.is_some()
     }
@@ -120,7 +118,7 @@ impl Prober {
         self.next = Some(now + self.period);
     }
 
-    /// Whether this id belongs to the probe in flight, which then counts as answered.
+    /// Returns whether `id` is the probe in flight, and if so marks it as completed.
     pub(crate) fn takes(&mut self, id: ProbeId) -> bool {
         let mine = self.in_flight == Some(id);
         if mine {
@@ -129,11 +127,12 @@ impl Prober {
         mine
     }
 
-    /// Counts a result; a verdict once there are enough of the same in a row.
+    /// Counts a result, and returns a verdict once enough consecutive results agree.
     pub(crate) fn count(&mut self, result: &ProbeResult) -> Option<Verdict> {
         let (verdict, threshold) = match result {
             ProbeResult::Success => (Verdict::Passed, self.success_threshold),
             ProbeResult::Failure(_) => (Verdict::Failed, self.failure_threshold),
+            // An error says nothing about the container, so it leaves the streak unchanged.
             ProbeResult::Error(_) => return None,
         };
         let streak = if self.streak.0 == verdict {
@@ -146,7 +145,7 @@ impl Prober {
     }
 }
 
-/// A port by number or by name.
+/// Resolves a port given by number or by name.
 fn port(port: &Value, container: Container<'_>) -> Result<u16, String> {
     let number = match port.as_str() {
         None => port.as_i64().unwrap_or(0),
@@ -166,7 +165,7 @@ fn port(port: &Value, container: Container<'_>) -> Result<u16, String> {
         .ok_or_else(|| format!("invalid port number: {number}"))
 }
 
-/// An HTTP request of a probe or a hook.
+/// Builds the HTTP request of a probe or hook.
 pub(crate) fn http(
     get: HTTPGetAction<'_>,
     container: Container<'_>,

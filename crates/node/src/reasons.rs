@@ -1,8 +1,8 @@
-//! The reasons that the agent gives, of Events, waiting and terminated containers, and conditions:
-//! Kubernetes' own words.
+//! The reasons that the agent uses in Events, container states and conditions. Most are the same as
+//! in Kubernetes.
 
 pub(crate) const BACK_OFF: &str = "BackOff";
-/// Coracle's own: Kubernetes compiles no images.
+/// Specific to Coracle: Kubernetes does not compile images.
 pub(crate) const COMPILING: &str = "Compiling";
 pub(crate) const COMPLETED: &str = "Completed";
 pub(crate) const CONTAINER_CREATING: &str = "ContainerCreating";
@@ -24,23 +24,23 @@ pub(crate) const EVICTION_THRESHOLD_MET: &str = "EvictionThresholdMet";
 pub(crate) const FAILED: &str = "Failed";
 pub(crate) const FAILED_CREATE_POD_SANDBOX: &str = "FailedCreatePodSandBox";
 pub(crate) const FAILED_TO_RETRIEVE_IMAGE_PULL_SECRET: &str = "FailedToRetrieveImagePullSecret";
-/// Coracle's own: Kubernetes has no key-value store for pods.
+/// Specific to Coracle: Kubernetes has no key-value store for pods.
 pub(crate) const FAILED_KEY_VALUE_CALL: &str = "FailedKeyValueCall";
-/// Coracle's own: a kubelet only logs that it cannot read a pod's files.
+/// Specific to Coracle: the kubelet only logs that it cannot read a pod's files.
 pub(crate) const FAILED_MEASUREMENT: &str = "FailedMeasurement";
 pub(crate) const FAILED_MOUNT: &str = "FailedMount";
 pub(crate) const FAILED_POST_START_HOOK: &str = "FailedPostStartHook";
 pub(crate) const FAILED_PRE_STOP_HOOK: &str = "FailedPreStopHook";
-/// Coracle's own: a kubelet only logs that the API server refused an update of its Node.
+/// Specific to Coracle: the kubelet only logs that the API server rejected a Node update.
 pub(crate) const FAILED_NODE_UPDATE: &str = "FailedNodeUpdate";
 pub(crate) const FREE_DISK_SPACE_FAILED: &str = "FreeDiskSpaceFailed";
-/// Coracle's own: a WebAssembly program trapped in a request or a call.
+/// Specific to Coracle: a guest trapped while handling a request or a call.
 pub(crate) const HANDLER_FAILED: &str = "HandlerFailed";
 pub(crate) const IMAGE_PULL_BACK_OFF: &str = "ImagePullBackOff";
 pub(crate) const INSPECT_FAILED: &str = "InspectFailed";
 pub(crate) const INVALID_IMAGE_NAME: &str = "InvalidImageName";
 pub(crate) const KILLING: &str = "Killing";
-/// Coracle's own: a WebAssembly program has imports that the node lacks.
+/// Specific to Coracle: a guest has imports that the node does not provide.
 pub(crate) const MISSING_IMPORTS: &str = "MissingImports";
 pub(crate) const POD_COMPLETED: &str = "PodCompleted";
 pub(crate) const POD_FAILED: &str = "PodFailed";
@@ -61,7 +61,7 @@ pub(crate) const RUN_CONTAINER_ERROR: &str = "RunContainerError";
 pub(crate) const START_ERROR: &str = "StartError";
 pub(crate) const STARTED: &str = "Started";
 pub(crate) const STARTING: &str = "Starting";
-/// Coracle's own: a kubelet waits out a grace period in silence.
+/// Specific to Coracle: the kubelet waits out a grace period silently.
 pub(crate) const STILL_RUNNING: &str = "StillRunning";
 pub(crate) const TERMINATION_BY_KUBELET: &str = "TerminationByKubelet";
 pub(crate) const UNHEALTHY: &str = "Unhealthy";

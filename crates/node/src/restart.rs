@@ -1,6 +1,6 @@
-//! Whether and when an ended container starts again.
+//! Decides whether and when a terminated container restarts.
 //!
-//! Source of the rules: the kubelet's back-off manager and
+//! The rules come from the kubelet's backoff manager and
 //! <https://kubernetes.io/docs/concepts/workloads/pods/pod-lifecycle/#restart-policy>.
 
 use std::time::Duration;
@@ -11,32 +11,29 @@ use coracle_base::{Instant, Timestamp};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-/// The first wait of a crash loop. The first restart of all does not wait.
+/// The initial crash loop backoff. The very first restart happens without any delay.
 const CRASH_LOOP_INITIAL: Duration = Duration::from_secs(10);
 
-/// How a container ended, as `state.terminated` shows it.
+/// How a container terminated, as shown in `state.terminated`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Termination {
-    /// The instance that ended.
+    /// The number of the instance that terminated.
     pub instance: u32,
-    /// The runtime's own id of it, where it has one.
+    /// The runtime's own ID for the instance, if it assigns one.
     #[serde(default)]
     pub runtime_id: Option<String>,
-    /// The exit code.
     pub exit_code: i32,
-    /// The signal, where one ended it.
+    /// The signal that killed the container, if any.
     pub signal: Option<i32>,
-    /// `Completed`, `Error`, `OOMKilled`, ...
+    /// A reason such as `Completed`, `Error` or `OOMKilled`.
     pub reason: String,
-    /// The termination message.
     pub message: Option<String>,
-    /// When it started, where it did.
+    /// When the container started, if it did.
     pub started_at: Option<Timestamp>,
-    /// When it ended.
     pub finished_at: Timestamp,
 }
 
-/// The back-off of one container that ends again and again.
+/// The crash loop backoff of one container.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CrashLoop {
     max: Duration,
@@ -50,12 +47,12 @@ struct Entry {
 }
 
 impl CrashLoop {
-    /// A container that has not failed yet; waits grow to `max`.
+    /// Creates the state of a container that has not failed yet. The backoff grows up to `max`.
     pub(crate) const fn new(max: Duration) -> Self {
         Self { max, entry: None }
     }
 
-    /// A container that has: `wait` was charged at `charged`.
+    /// Restores a backoff of `wait` that was last updated at `charged`.
     pub(crate) fn resumed(max: Duration, wait: Duration, charged: Instant) -> Self {
         Self {
             max,
@@ -66,14 +63,15 @@ impl CrashLoop {
         }
     }
 
-    /// Until when a container that ended at `finished` waits, and how long that wait is; `None`: it
-    /// starts at once.
+    /// Returns the end and the length of the backoff for a container that exited at `finished`, or
+    /// `None` if it restarts immediately.
     pub(crate) fn wait(&self, finished: Instant) -> Option<(Instant, Duration)> {
         let entry = self.entry.filter(|entry| !self.expired(entry, finished))?;
         Some((finished + entry.wait, entry.wait))
     }
 
-    /// Counts a restart at `now` of a container that ended at `finished`.
+    /// Records a restart at `now` of a container that exited at `finished`, and increases the
+    /// backoff.
     pub(crate) fn charge(&mut self, now: Instant, finished: Instant) {
         let wait = match self.entry {
             Some(entry) if !self.expired(&entry, finished) => entry.wait.saturating_mul(2),
@@ -85,17 +83,18 @@ impl CrashLoop {
         });
     }
 
-    /// The present wait and when it was charged.
+    /// Returns the current backoff and when it was last updated.
     pub(crate) fn entry(&self) -> Option<(Duration, Instant)> {
         self.entry.map(|entry| (entry.wait, entry.charged))
     }
 
-    /// Forgets earlier failures, because the image has changed.
+    /// Forgets earlier failures, for example because the image has changed.
     pub(crate) fn restart(&mut self) {
         self.entry = None;
     }
 
-    /// A container that ran for twice the longest wait starts over.
+    /// Returns whether the container ran for more than twice the maximum backoff, which resets the
+    /// backoff.
     fn expired(&self, entry: &Entry, finished: Instant) -> bool {
         finished.saturating_since(entry.charged) > self.max * 2
     }
@@ -118,7 +117,7 @@ impl RestartPolicy {
         }
     }
 
-    /// Whether a container that ended with this code starts again.
+    /// Returns whether a container that exited with this code restarts.
     pub(crate) const fn restarts(self, exit_code: i32) -> bool {
         match self {
             Self::Always => true,
@@ -128,8 +127,7 @@ impl RestartPolicy {
     }
 }
 
-/// When one container starts again: its own policy or its pod's, and rules on exit codes that come
-/// before it.
+/// Decides when a container restarts. Rules on exit codes take precedence over the restart policy.
 #[derive(Clone, Debug)]
 pub(crate) struct RestartRules {
     policy: RestartPolicy,
@@ -138,7 +136,7 @@ pub(crate) struct RestartRules {
 }
 
 impl RestartRules {
-    /// The rules of a container whose policy is `policy` where it has none of its own.
+    /// Combines a container's `restartPolicyRules` with its effective `policy`.
     pub(crate) fn of(container: Container<'_>, policy: RestartPolicy) -> Self {
         Self {
             policy,
@@ -146,26 +144,26 @@ impl RestartRules {
         }
     }
 
-    /// Whether this exit code restarts all containers of the pod.
+    /// Returns whether this exit code restarts all containers in the pod.
     pub(crate) fn restarts_all(&self, exit_code: i32) -> bool {
         restart_action(&self.rules, exit_code.into()) == Some(RestartAction::AllContainers)
     }
 
-    /// Whether a container that ended with this code starts again; `unhealthy`: because a probe
-    /// failed.
+    /// Returns whether a container that exited with this code restarts. `unhealthy` means that it
+    /// was stopped because a probe failed.
     pub(crate) fn restarts(&self, exit_code: i32, unhealthy: bool) -> bool {
         restart_action(&self.rules, exit_code.into()).is_some()
             || self.policy.restarts(exit_code)
             || unhealthy && self.policy != RestartPolicy::Never
     }
 
-    /// The policy for an exit that matches no rule.
+    /// Returns the policy for an exit that matches no rule.
     pub(crate) fn policy(&self) -> RestartPolicy {
         self.policy
     }
 }
 
-/// A duration as Go prints it: `10s`, `1m20s`, `5m0s`, `1.5s`, `250ms`.
+/// Formats a duration as Go does: `10s`, `1m20s`, `5m0s`, `1.5s`, `250ms`.
 pub(crate) fn go_duration(duration: Duration) -> String {
     let seconds = duration.as_secs();
     let nanos = duration.subsec_nanos();

@@ -1,6 +1,6 @@
-//! A pod's status, worked out from its containers.
+//! Computes a pod's status from its containers.
 //!
-//! Source of the rules: the kubelet's `getPhase` and `convertToAPIContainerStatuses`, and
+//! The rules come from the kubelet's `getPhase` and `convertToAPIContainerStatuses`, and from
 //! <https://kubernetes.io/docs/concepts/workloads/pods/pod-lifecycle/>.
 
 use coracle_api::typed::{PodStatus, READY, VolumeMount};
@@ -19,7 +19,7 @@ const RESIZE_PENDING: &str = "PodResizePending";
 const RESIZE_IN_PROGRESS: &str = "PodResizeInProgress";
 const ALL_RESTARTING: &str = "AllContainersRestarting";
 
-/// The conditions that a pod has only while they hold.
+/// The conditions that are present only while they are true.
 pub(crate) const RESIZE_CONDITIONS: [&str; 2] = [RESIZE_PENDING, RESIZE_IN_PROGRESS];
 
 /// One condition, with the time of its last transition.
@@ -30,8 +30,8 @@ pub(crate) struct Condition {
     reason: &'static str,
     message: String,
     since: Timestamp,
-    /// Whether the API server may have a reason and a message of it, which are then to be removed
-    /// when there are none.
+    /// Whether the API server may have a reason or message for this condition. If so, a patch must
+    /// clear them explicitly.
     explained: bool,
 }
 
@@ -45,22 +45,22 @@ pub(crate) struct StatusParts<'a> {
     /// `status.podIP`.
     pub(crate) address: Option<std::net::IpAddr>,
     pub(crate) started_at: Timestamp,
-    /// Whether the sandbox is there.
+    /// Whether the sandbox exists.
     pub(crate) sandboxed: bool,
-    /// Whether every init container is over (or a sidecar that started).
+    /// Whether every init container has completed and every sidecar has started.
     pub(crate) initialized: bool,
-    /// Why the node has not allocated the size of the spec.
+    /// The reason why the node has not allocated the size in the spec.
     pub(crate) resize_pending: Option<&'a Rejection>,
-    /// Whether all containers restart at this time; `None`: they never did.
+    /// Whether all containers are currently restarting, or `None` if that has never happened.
     pub(crate) restarting: Option<bool>,
-    /// Whether nothing of it runs or will run again.
+    /// Whether no container is running or will run again.
     pub(crate) ended: bool,
-    /// `status.reason` and `status.message`, where the node ended the pod.
+    /// `status.reason` and `status.message`, if the node terminated the pod.
     pub(crate) verdict: Option<&'a Verdict>,
 }
 
 impl StatusParts<'_> {
-    /// `status.phase`.
+    /// Computes `status.phase`.
     pub(crate) fn phase(&self) -> &'static str {
         let mains = || {
             self.containers
@@ -86,6 +86,8 @@ impl StatusParts<'_> {
                 waits = true;
             }
         }
+        // A container that is waiting to restart still counts toward `Running`. Only one that has
+        // never run keeps the pod `Pending`.
         if !waits && (runs || stopped) {
             "Running"
         } else {
@@ -93,8 +95,8 @@ impl StatusParts<'_> {
         }
     }
 
-    /// The status. `conditions` is the one before on entry and this one on return: only a changed
-    /// condition gets a new time.
+    /// Builds the status, and updates `conditions` in place. Only a condition that has changed gets
+    /// a new transition time.
     pub(crate) fn build(&self, conditions: &mut Vec<Condition>, now: Timestamp) -> Value {
         if let Some(verdict) = self.verdict.filter(|verdict| verdict.rejected) {
             return self.rejected(verdict);
@@ -159,7 +161,7 @@ impl StatusParts<'_> {
         Value::Object(status)
     }
 
-    /// The status of a pod that was never taken.
+    /// Builds the status of a pod that failed admission.
     fn rejected(&self, verdict: &Verdict) -> Value {
         let mut status = json!({
             "phase": "Failed",
@@ -175,6 +177,7 @@ impl StatusParts<'_> {
     }
 
     fn update_conditions(&self, phase: &str, conditions: &mut Vec<Condition>, now: Timestamp) {
+        // Each condition below is a reason and a message, and an empty reason means `True`.
         let holds = ("", String::new());
         let unready =
             |role: &dyn Fn(Role) -> bool, done: &dyn Fn(&Container) -> bool| -> Vec<&str> {
@@ -286,20 +289,21 @@ impl StatusParts<'_> {
         }
     }
 
-    /// Whether a container began between the time since when the pod is ready and now. Then the pod
-    /// was not ready for a moment, which a container that listens at once leaves no time to report.
-    /// A time that was read back from the API has whole seconds, so these count.
+    /// Returns whether a container has started since the pod became ready. If so, the pod was
+    /// briefly not ready, which goes unreported when the container listens immediately. The
+    /// comparison uses whole seconds, because times read back from the API have no fraction.
     fn restarted_between(&self, ready: Timestamp, now: Timestamp) -> bool {
         let counted = self
             .containers
             .iter()
             .filter(|container| matches!(container.role, Role::Main | Role::Sidecar));
         let mut begun = counted.filter_map(|container| container.running_since);
-        // After the clock was set back a container may have begun later than now.
+        // After the clock was set back, a container's start time may be in the future.
         begun.any(|began| began.truncate_to_secs() > ready.truncate_to_secs() && began <= now)
     }
 
-    /// `Ready` waits for the conditions of `spec.readinessGates`, which others set.
+    /// Checks the conditions in `spec.readinessGates`, which other controllers set. `Ready`
+    /// requires all of them.
     fn readiness_gates(&self) -> (&'static str, String) {
         let mut missing = Vec::new();
         for gate in self.pod.spec().readiness_gates() {
@@ -339,7 +343,7 @@ impl StatusParts<'_> {
         if let Some(id) = id {
             status["containerID"] = id.into();
         }
-        // An init container that is over counts as ready.
+        // A completed init container counts as ready.
         if container.role == Role::Init && container.has_succeeded() {
             status["ready"] = json!(true);
         }
@@ -374,7 +378,7 @@ impl StatusParts<'_> {
         status
     }
 
-    /// `containerID` of an instance: the runtime's own, or which instance it is.
+    /// Returns an instance's `containerID`, using the runtime's own ID if there is one.
     fn id_text(&self, container: &Container, instance: u32, runtime_id: Option<&str>) -> String {
         let scheme = self
             .config
@@ -402,7 +406,7 @@ impl StatusParts<'_> {
         {
             return self.terminated(container, end);
         }
-        // This covers every container, init containers among them, as the kubelet has it.
+        // As in the kubelet, this reason applies to every container, including init containers.
         let initializing = !self.pod.spec().init_containers().is_empty();
         let reason = if initializing {
             reasons::POD_INITIALIZING
@@ -432,7 +436,7 @@ impl StatusParts<'_> {
 }
 
 impl Condition {
-    /// Its `type` and `status`.
+    /// Returns the condition's `type` and `status`.
     pub(crate) fn summary(&self) -> (&'static str, &'static str) {
         (self.kind, if self.holds { "True" } else { "False" })
     }
@@ -444,6 +448,7 @@ impl Condition {
             "lastProbeTime": null,
             "lastTransitionTime": self.since.rfc3339(),
         });
+        // A merge patch keeps omitted fields, so it takes a null to clear an old reason or message.
         if !self.reason.is_empty() {
             value["reason"] = json!(self.reason);
         } else if self.explained {
@@ -460,7 +465,7 @@ impl Condition {
         value
     }
 
-    /// The conditions that a pod's status has already, for the times of their transitions.
+    /// Reads the conditions that a pod already has, so that their transition times are preserved.
     pub(crate) fn known(status: PodStatus<'_>) -> Vec<Self> {
         let kinds = [
             "PodReadyToStartContainers",
@@ -499,7 +504,8 @@ fn succeeded(container: &Container) -> bool {
         .is_some_and(|end| end.exit_code == 0)
 }
 
-/// Whether how it ended is its present state: it is over, or about to start again without a wait.
+/// Returns whether the container's current state is `terminated`: it has finished, or is about to
+/// restart without backoff.
 fn shows_terminated(container: &Container) -> bool {
     container.step != Step::Running && container.waiting.is_none() && container.terminated.is_some()
 }

@@ -17,15 +17,15 @@ use crate::spec::credentials;
 use crate::spec::downward::Downward;
 use crate::spec::pod_spec::{PodView, non_empty};
 
-/// `defaultMode` where a volume names none.
+/// The default for a volume's `defaultMode`.
 const DEFAULT_MODE: i64 = 0o644;
-/// The mode of a file with a token.
+/// The mode of a token file.
 const TOKEN_MODE: i64 = 0o600;
-/// The bytes that a file or folder costs beside its contents: a block of the disk.
+/// The overhead charged for each file or directory, which is one disk block.
 const ENTRY_BYTES: usize = 4_096;
 
-/// The contents of a volume. Without `tokens` it omits token files, and without `host_paths` it
-/// refuses paths of the node. The error is the end of the `FailedMount` Event's sentence.
+/// Computes the contents of a volume. Token files are omitted without `tokens`, and host paths are
+/// rejected without `host_paths`. The error completes the message of the `FailedMount` Event.
 pub(crate) fn contents(
     volume: Volume<'_>,
     objects: &Objects,
@@ -99,8 +99,8 @@ pub(crate) fn contents(
     Ok(VolumeSource::Files(files.contents))
 }
 
-/// The claims, ConfigMaps and Secrets that a pod reads, in volumes and variables, and the Secrets
-/// that it pulls images with.
+/// Returns the claims, ConfigMaps and Secrets that a pod reads in volumes and variables, plus its
+/// image pull Secrets.
 pub(crate) fn references(pod: &PodView) -> BTreeSet<ObjectKey> {
     let key = |resource, name| ObjectKey::new(resource, pod.namespace(), name);
     let secrets = pod
@@ -115,7 +115,8 @@ pub(crate) fn references(pod: &PodView) -> BTreeSet<ObjectKey> {
     claim::keys(pod).chain(config_maps).chain(secrets).collect()
 }
 
-/// Whether a volume shows the pod itself: such files follow its labels and annotations.
+/// Returns whether a volume uses the downward API, so that its files must follow the pod's labels
+/// and annotations.
 pub(crate) fn shows_pod(pod: &PodView) -> bool {
     pod.spec().volumes().any(|volume| {
         volume.downward_api().exists()
@@ -126,7 +127,7 @@ pub(crate) fn shows_pod(pod: &PodView) -> bool {
     })
 }
 
-/// The field of a volume that names its type.
+/// Returns a volume's type, which is the name of its source field.
 fn type_of(volume: Volume<'_>) -> &str {
     let fields = volume.json().as_object().into_iter().flatten();
     fields
@@ -135,7 +136,7 @@ fn type_of(volume: Volume<'_>) -> &str {
         .unwrap_or("unknown")
 }
 
-/// The files of a volume as they come together.
+/// A builder for the files of a volume.
 struct Files<'a> {
     namespace: &'a str,
     objects: &'a Objects,
@@ -163,8 +164,8 @@ impl Files<'_> {
             let text = tokens
                 .text(&tokens::key_of(source))
                 .unwrap_or_else(|| Err("the token is on its way".into()))?;
-            // With `fsGroup` only that group reads the token, regardless of the volume's mode.
-            // Otherwise any user of the containers must be able to, as with kubelets.
+            // With `fsGroup`, only that group may read the token, regardless of the volume's mode.
+            // Otherwise any user in the containers must be able to read it, as with the kubelet.
             let grouped = self
                 .downward
                 .pod
@@ -241,8 +242,8 @@ impl Files<'_> {
         Ok(())
     }
 
-    /// Adds a file; one of the same path replaces the one before, as later sources of a projected
-    /// volume do.
+    /// Adds a file, replacing any earlier one with the same path. This lets later sources of a
+    /// projected volume override earlier ones.
     fn add(&mut self, path: &str, contents: Bytes, mode: Option<i64>) -> Result<(), String> {
         if path.is_empty() || path.starts_with('/') || path.split('/').any(|part| part == "..") {
             return Err(format!("the path {path:?} leads out of the volume"));

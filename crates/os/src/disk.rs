@@ -1,4 +1,4 @@
-//! The space of a file system, and the calls that make names durable.
+//! File system capacity, and the calls that make directory entries durable.
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -13,16 +13,15 @@ use crate::Amount;
 #[cfg(windows)]
 use crate::win32;
 
-/// The size of a file system, and what this user may still take of it.
+/// The size of a file system, and how much of it is available to this user.
 #[derive(Clone, Copy, Debug)]
 pub struct Space {
-    /// Its bytes.
     pub bytes: Amount,
-    /// Its inodes. A file system without a fixed number of them reports none.
+    /// Zero if the file system has no fixed number of inodes.
     pub inodes: Amount,
 }
 
-/// The space of the file system that holds a folder.
+/// Measures the file system that contains `folder`.
 #[cfg(unix)]
 pub fn space(folder: &Path) -> io::Result<Space> {
     let found = rustix::fs::statvfs(folder)?;
@@ -41,7 +40,7 @@ pub fn space(folder: &Path) -> io::Result<Space> {
     })
 }
 
-/// The space of the file system that holds a folder.
+/// Measures the file system that contains `folder`.
 #[cfg(windows)]
 #[expect(
     unsafe_code,
@@ -53,7 +52,8 @@ pub fn space(folder: &Path) -> io::Result<Space> {
     let mut bytes = Amount::default();
     let available = &raw mut bytes.available;
     let capacity = &raw mut bytes.capacity;
-    // SAFETY: the name ends with a zero, two places take the answers, and the third is optional.
+    // SAFETY: `name` is NUL-terminated, two of the output pointers are valid, and the third may be
+    // null.
     win32::checked(unsafe {
         FileSystem::GetDiskFreeSpaceExW(name.as_ptr(), available, capacity, std::ptr::null_mut())
     })?;
@@ -63,8 +63,8 @@ pub fn space(folder: &Path) -> io::Result<Space> {
     })
 }
 
-/// Opens a file or folder without any access, so that no other handle conflicts. `follows`: a link
-/// stands for its target.
+/// Opens a file or directory without requesting any access, so that it conflicts with no other
+/// handle. Symbolic links are followed if `follows` is true.
 #[cfg(windows)]
 pub fn open_for_metadata(path: &Path, follows: bool) -> io::Result<fs::File> {
     use std::os::windows::fs::OpenOptionsExt as _;
@@ -80,10 +80,10 @@ pub fn open_for_metadata(path: &Path, follows: bool) -> io::Result<fs::File> {
         .open(path)
 }
 
-/// Makes durable which names a folder has.
+/// Makes a directory's entries durable.
 pub fn sync_folder(folder: &Path) -> io::Result<()> {
     let mut options = fs::OpenOptions::new();
-    // Windows opens a folder only with this flag, and flushes only a handle that may write.
+    // Windows opens a directory only with this flag, and flushes only a writable handle.
     #[cfg(windows)]
     std::os::windows::fs::OpenOptionsExt::custom_flags(
         options.write(true),
@@ -94,8 +94,8 @@ pub fn sync_folder(folder: &Path) -> io::Result<()> {
         .open(folder)
         .and_then(|folder| folder.sync_all())
     {
-        // This user may make files there but not look, or the file system knows no sync of folders:
-        // none can be waited for.
+        // Either this user may create files here but not read the directory, or the file system
+        // cannot sync directories. In both cases there is nothing to wait for.
         Err(error)
             if matches!(
                 error.kind(),
@@ -120,14 +120,14 @@ pub fn sync_folder(folder: &Path) -> io::Result<()> {
     }
 }
 
-/// Makes a folder durable with all its contents. It can have thousands of files, so Linux syncs its
-/// whole file system.
+/// Makes a directory and all its contents durable. A tree can have thousands of files, so on Linux
+/// this syncs the whole file system in one call.
 #[cfg(target_os = "linux")]
 pub fn sync_tree(top: &Path) -> io::Result<()> {
     Ok(rustix::fs::syncfs(fs::File::open(top)?)?)
 }
 
-/// Makes a folder durable with all its contents.
+/// Makes a directory and all its contents durable.
 #[cfg(not(target_os = "linux"))]
 pub fn sync_tree(top: &Path) -> io::Result<()> {
     let mut folders = vec![top.to_owned()];
@@ -145,8 +145,8 @@ pub fn sync_tree(top: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Hands a file to the drive. The sync of its folder then empties the drive's cache, which takes
-/// far longer.
+/// Writes a file out to the drive. The later sync of its directory flushes the drive's cache, which
+/// takes far longer.
 #[cfg(all(unix, not(target_os = "linux")))]
 fn flush(file: &Path) -> io::Result<()> {
     Ok(rustix::fs::fsync(fs::File::open(file)?)?)
@@ -154,6 +154,7 @@ fn flush(file: &Path) -> io::Result<()> {
 
 #[cfg(windows)]
 fn flush(file: &Path) -> io::Result<()> {
+    // Flushing needs a writable handle, so clear the read-only flag just long enough to open one.
     let before = fs::metadata(file)?.permissions();
     let mut writable = before.clone();
     #[expect(
@@ -167,10 +168,10 @@ fn flush(file: &Path) -> io::Result<()> {
     opened.sync_all()
 }
 
-/// Gives a file or folder another name, in the place of a file that has it.
+/// Renames a file or directory, replacing any file that already has the new name.
 ///
-/// Windows refuses while a virus scanner or kubectl has either one open, so the call tries for
-/// about two seconds there.
+/// On Windows a rename fails while a virus scanner or kubectl has either path open, so it is
+/// retried for about two seconds.
 pub fn rename(from: &Path, to: &Path) -> io::Result<()> {
     #[cfg(windows)]
     for doubling in 0..11 {
@@ -184,7 +185,7 @@ pub fn rename(from: &Path, to: &Path) -> io::Result<()> {
                     ],
                 ) =>
             {
-                // Unix also replaces an empty folder.
+                // On Unix a rename also replaces an empty directory, so do the same here.
                 if !(from.is_dir() && fs::remove_dir(to).is_ok()) {
                     std::thread::sleep(std::time::Duration::from_millis(1 << doubling));
                 }

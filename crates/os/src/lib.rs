@@ -1,8 +1,8 @@
-//! What differs between Linux, macOS and Windows, in one module for each concern. The crate asks
-//! the system and decides nothing.
+//! The differences between Linux, macOS and Windows, with one module per concern. This crate only
+//! wraps system calls and contains no policy.
 //!
-//! Sources for Windows: the Win32 reference of each function. `docs/reference/systems.md` says
-//! which parts have run on which system.
+//! The Windows code follows the Win32 reference for each function. `docs/reference/systems.md`
+//! lists which parts have been run on which system.
 
 pub mod disk;
 pub mod errno;
@@ -17,8 +17,8 @@ mod win32;
 /// An amount of memory, disk space, inodes or process ids.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Amount {
-    /// All of it, or this process's limit.
+    /// The total amount, or this process's limit.
     pub capacity: u64,
-    /// The part that this process can still get.
+    /// The amount still available to this process.
     pub available: u64,
 }

@@ -1,4 +1,4 @@
-//! Facts about the machine: its names, its memory and its processor time.
+//! Information about the machine: its names, memory and CPU time.
 
 #[cfg(target_os = "linux")]
 mod linux;
@@ -29,11 +29,10 @@ pub use other::resident;
 /// The names of a machine. Each is empty if the system does not report it.
 #[derive(Clone, Debug)]
 pub struct Names {
-    /// The host name.
     pub host: String,
-    /// The version of the kernel.
+    /// The kernel version.
     pub kernel: String,
-    /// An id that stays for the machine's life.
+    /// An ID that is stable for the lifetime of the machine.
     pub machine_id: String,
     /// An id that changes at each boot. Only Linux has one.
     pub boot_id: String,

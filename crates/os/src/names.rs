@@ -1,5 +1,5 @@
-//! File names from manifests, images and guests. On Windows some of them name a drive, a device or
-//! another file.
+//! Checks for file names that come from manifests, images and guests. On Windows, some names refer
+//! to a drive, a device or a different file.
 //!
 //! Source: <https://learn.microsoft.com/en-us/windows/win32/fileio/naming-a-file>.
 
@@ -7,8 +7,8 @@ use std::borrow::Cow;
 use std::ffi::OsStr;
 use std::io;
 
-/// Refuses a name, or names between slashes, that this system would not take literally. The caller
-/// deals with `.` and `..`.
+/// Rejects a name, or a slash-separated path, that this system would not interpret literally. The
+/// caller must handle `.` and `..`.
 pub fn check(names: impl AsRef<OsStr>) -> io::Result<()> {
     if cfg!(windows)
         && let Some(name) = names
@@ -26,6 +26,7 @@ pub fn check(names: impl AsRef<OsStr>) -> io::Result<()> {
 }
 
 fn is_special_on_windows(name: &str) -> bool {
+    // Device names are reserved in any case and with any extension: `nul.txt` is still `NUL`.
     let stem = name
         .split('.')
         .next()
@@ -45,12 +46,13 @@ fn is_special_on_windows(name: &str) -> bool {
         || (name.ends_with(['.', ' ']) && !matches!(name, "." | ".."))
 }
 
-/// A name in the form for comparisons. The usual file systems of macOS and Windows ignore case.
+/// Normalizes a name for comparison. The default file systems of macOS and Windows ignore case.
 pub fn folded(name: &OsStr) -> Cow<'_, OsStr> {
     if cfg!(target_os = "linux") {
         return Cow::Borrowed(name);
     }
-    // Some letters meet their twins only in one direction, as the Kelvin sign and the long s do.
+    // Convert both ways, because some letters, such as the Kelvin sign and the long s, map to their
+    // counterparts in only one direction.
     Cow::Owned(name.to_string_lossy().to_lowercase().to_uppercase().into())
 }
 

@@ -1,8 +1,8 @@
-//! Files and folders that only this user may open: by their mode on Unix, and by an access control
-//! list on Windows.
+//! Files and directories that only the current user may open. Unix enforces this with the file
+//! mode, and Windows with an access control list.
 //!
-//! A new one is private from its first moment, because another user's handle would outlast a later
-//! change.
+//! New files are created private rather than restricted afterwards, because a handle that another
+//! user opened in between would stay valid.
 
 #[cfg(windows)]
 mod windows;
@@ -17,7 +17,7 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
-/// Creates a file for writing. It fails if the name exists.
+/// Creates a private file for writing. Fails if the path already exists.
 pub fn create_new(path: &Path) -> io::Result<File> {
     #[cfg(unix)]
     return OpenOptions::new()
@@ -34,6 +34,7 @@ pub fn create_new(path: &Path) -> io::Result<File> {
 pub fn open(options: &mut OpenOptions, path: &Path) -> io::Result<File> {
     #[cfg(unix)]
     return options.create(true).truncate(false).mode(0o600).open(path);
+    // `OpenOptions` cannot set a security descriptor, so create the file separately.
     #[cfg(windows)]
     match create_new(path) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
@@ -41,7 +42,7 @@ pub fn open(options: &mut OpenOptions, path: &Path) -> io::Result<File> {
     }
 }
 
-/// Creates a folder in an existing one.
+/// Creates a private directory. Its parent must exist.
 pub fn create_dir(path: &Path) -> io::Result<()> {
     #[cfg(unix)]
     return std::fs::DirBuilder::new().mode(0o700).create(path);
@@ -49,7 +50,7 @@ pub fn create_dir(path: &Path) -> io::Result<()> {
     windows::create_dir(path)
 }
 
-/// Makes an existing folder private. On Windows that covers only its later contents.
+/// Makes an existing directory private. On Windows this covers only contents created afterwards.
 pub fn restrict_dir(path: &Path) -> io::Result<()> {
     #[cfg(unix)]
     return std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o700));

@@ -27,49 +27,51 @@ use windows_sys::Win32::System::Threading;
 #[cfg(windows)]
 use crate::win32;
 
-/// Whether a process of this machine runs, whichever user it has.
+/// Returns whether a process is running on this machine, regardless of its owner.
 #[cfg(unix)]
 pub fn is_running(pid: u32) -> bool {
     let pid = i32::try_from(pid)
         .ok()
         .and_then(rustix::process::Pid::from_raw);
+    // Only `ESRCH` means that the process is gone. Another user's process gives `EPERM`.
     pid.is_some_and(|pid| rustix::process::test_kill_process(pid) != Err(rustix::io::Errno::SRCH))
 }
 
-/// Whether a process of this machine runs, whichever user it has.
+/// Returns whether a process is running on this machine, regardless of its owner.
 #[cfg(windows)]
 pub fn is_running(pid: u32) -> bool {
-    // SAFETY: the calls take no memory, and a valid handle has no other owner.
+    // SAFETY: the calls take no pointers, and a valid handle has no other owner.
     unsafe {
         let handle = Threading::OpenProcess(Threading::PROCESS_SYNCHRONIZE, 0, pid);
         if handle.is_null() {
             return io::Error::last_os_error().kind() == io::ErrorKind::PermissionDenied;
         }
-        // An ended process stays for as long as some handle names it.
+        // A process that has exited can still be opened while any handle refers to it.
         let process = OwnedHandle::from_raw_handle(handle);
         Threading::WaitForSingleObject(process.as_raw_handle(), 0) == Foundation::WAIT_TIMEOUT
     }
 }
 
-/// Starts a process that shall outlive this terminal. On Unix that process must then call
+/// Starts a process that should outlive this terminal. On Unix, that process must then call
 /// [`leave_terminal`].
 pub fn spawn_detached(command: &mut Command) -> io::Result<Child> {
     #[cfg(windows)]
     {
         use std::os::windows::process::CommandExt as _;
 
-        // A child inherits these beside its own streams, so a reader of this process's output would
-        // wait for the child's end.
+        // The child would inherit these handles in addition to its own streams. A reader of this
+        // process's output would then block until the child exits.
         for stream in [
             io::stdin().as_raw_handle(),
             io::stdout().as_raw_handle(),
             io::stderr().as_raw_handle(),
         ] {
-            // SAFETY: the call takes no memory, and only fails for a missing stream.
+            // SAFETY: the call takes no pointers, and fails only if the stream is missing.
             unsafe { Foundation::SetHandleInformation(stream, Foundation::HANDLE_FLAG_INHERIT, 0) };
         }
         let flags = Threading::DETACHED_PROCESS | Threading::CREATE_NEW_PROCESS_GROUP;
-        // An SSH session ends all processes of its job. Other jobs let no process leave.
+        // An SSH session terminates every process in its job object, so try to break away. Some
+        // jobs forbid that, hence the fallback.
         if let Ok(child) = command
             .creation_flags(flags | Threading::CREATE_BREAKAWAY_FROM_JOB)
             .spawn()
@@ -81,12 +83,12 @@ pub fn spawn_detached(command: &mut Command) -> io::Result<Child> {
     command.spawn()
 }
 
-/// Leaves the terminal, so that its end does not end this process.
+/// Detaches from the terminal, so that closing it does not terminate this process.
 pub fn leave_terminal() -> io::Result<()> {
     #[cfg(unix)]
     return Ok(rustix::process::setsid().map(drop)?);
     #[cfg(windows)]
-    // SAFETY: the call takes nothing. The standard library ignores writes to a closed console.
+    // SAFETY: the call takes no arguments. The standard library ignores writes to a closed console.
     match win32::checked(unsafe { Console::FreeConsole() }) {
         // The process had no console.
         Err(error) if error.kind() == io::ErrorKind::InvalidInput => Ok(()),
@@ -94,13 +96,13 @@ pub fn leave_terminal() -> io::Result<()> {
     }
 }
 
-/// Lets the terminal interpret escape sequences, and returns whether it does. Windows' old console
-/// prints them by default.
+/// Enables escape sequences in the terminal, and returns whether they are supported. The legacy
+/// Windows console prints them literally by default.
 pub fn enable_escapes() -> bool {
     #[cfg(unix)]
     return true;
     #[cfg(windows)]
-    // SAFETY: the first call has a place for its answer, and both fail for a handle that is no
+    // SAFETY: `mode` is a valid output pointer, and both calls simply fail if the handle is not a
     // console.
     unsafe {
         let output = io::stdout().as_raw_handle();
@@ -111,8 +113,8 @@ pub fn enable_escapes() -> bool {
     }
 }
 
-/// Returns the free memory of glibc's allocator to the system, which it otherwise keeps after a
-/// peak. Elsewhere it does nothing.
+/// Returns free heap memory to the system, which glibc's allocator otherwise keeps after a peak.
+/// Does nothing without glibc.
 pub fn trim_heap() {
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     #[expect(unsafe_code, reason = "the call has no safe wrapper")]

@@ -1,4 +1,4 @@
-//! The processor time and the priority of the calling thread.
+//! The CPU time and priority of the calling thread.
 
 #![expect(unsafe_code, reason = "the standard library has neither")]
 
@@ -7,18 +7,17 @@ use windows_sys::Win32::Foundation::FILETIME;
 #[cfg(windows)]
 use windows_sys::Win32::System::Threading;
 
-/// The most nanoseconds by which [`cpu_nanos`] lags. Windows counts in ticks of a 64th of a second.
+/// The maximum lag of [`cpu_nanos`], in nanoseconds. Windows counts in ticks of 1/64 second.
 pub const CPU_LAG_NANOS: u64 = if cfg!(windows) { 15_625_000 } else { 0 };
 
-/// The processor time of this thread, in nanoseconds.
+/// Returns this thread's CPU time, in nanoseconds.
 #[cfg(unix)]
 pub fn cpu_nanos() -> u64 {
     let mut time = libc::timespec {
         tv_sec: 0,
         tv_nsec: 0,
     };
-    // SAFETY: `time` is a valid place for the answer, and the clock exists on every Unix that
-    // wasmtime runs on.
+    // SAFETY: `time` is valid for writes, and the clock exists on every Unix that wasmtime runs on.
     let result = unsafe { libc::clock_gettime(libc::CLOCK_THREAD_CPUTIME_ID, &raw mut time) };
     if result == 0 {
         time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64
@@ -27,11 +26,11 @@ pub fn cpu_nanos() -> u64 {
     }
 }
 
-/// The processor time of this thread, in nanoseconds.
+/// Returns this thread's CPU time, in nanoseconds.
 #[cfg(windows)]
 pub fn cpu_nanos() -> u64 {
     let [mut created, mut ended, mut kernel, mut user] = [FILETIME::default(); 4];
-    // SAFETY: each answer has a valid place, and a thread may always ask about itself.
+    // SAFETY: all output pointers are valid, and a thread may always query itself.
     unsafe {
         Threading::GetThreadTimes(
             Threading::GetCurrentThread(),
@@ -47,17 +46,17 @@ pub fn cpu_nanos() -> u64 {
 /// Adds to this thread's niceness. Where the kernel refuses, the thread keeps its priority.
 #[cfg(target_os = "linux")]
 pub fn lower_priority(niceness: i32) {
-    // On Linux, `None` means the calling thread. The kernel stops at its highest niceness.
+    // On Linux, `None` means the calling thread. The kernel clamps the niceness to its maximum.
     if let Ok(inherited) = rustix::process::getpriority_process(None) {
         let _ = rustix::process::setpriority_process(None, inherited + niceness);
     }
 }
 
-/// Lowers this thread's priority by one class. Only Linux has steps that share a processor in
-/// proportion.
+/// Lowers this thread's priority by one class. Only Linux has priority levels that share a CPU
+/// proportionally.
 #[cfg(not(target_os = "linux"))]
 pub fn lower_priority(_niceness: i32) {
-    // SAFETY: the calls take no memory.
+    // SAFETY: the calls take no pointers.
     unsafe {
         #[cfg(windows)]
         Threading::SetThreadPriority(

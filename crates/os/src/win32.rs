@@ -1,4 +1,4 @@
-//! The conventions of Windows' functions.
+//! Helpers for the conventions of the Win32 API.
 
 use std::ffi::OsStr;
 use std::io;
@@ -6,7 +6,7 @@ use std::os::windows::ffi::OsStrExt as _;
 
 use windows_sys::Win32::Foundation::FILETIME;
 
-/// The result of a function that returns zero after a failure.
+/// Converts the return value of a function that returns zero on failure.
 pub(crate) fn checked(result: i32) -> io::Result<()> {
     if result == 0 {
         Err(io::Error::last_os_error())
@@ -15,12 +15,12 @@ pub(crate) fn checked(result: i32) -> io::Result<()> {
     }
 }
 
-/// A text as UTF-16 with a final zero.
+/// Encodes a string as NUL-terminated UTF-16.
 pub(crate) fn wide(text: impl AsRef<OsStr>) -> Vec<u16> {
     text.as_ref().encode_wide().chain([0]).collect()
 }
 
-/// A duration in nanoseconds.
+/// Converts a `FILETIME`, which counts 100 ns intervals, to nanoseconds.
 pub(crate) fn nanos(time: FILETIME) -> u64 {
     ((u64::from(time.dwHighDateTime) << 32) | u64::from(time.dwLowDateTime)).saturating_mul(100)
 }

@@ -21,22 +21,22 @@ use crate::reach::{Reach, is_restricted};
 use crate::route::{ConnectError, Opened, Route, Scheme};
 use crate::tls::{HandshakeError, TlsClient};
 
-/// The most redirects of one request, as in Go.
+/// The maximum number of redirects per request, as in Go.
 const REDIRECTS_MAX: usize = 10;
 /// How long a server may send nothing. It is the kubelet's deadline for the progress of a pull.
 const SILENCE_MAX: Duration = Duration::from_mins(1);
-/// The slowest upload, in bytes a second. A request with a body gets that much more time for its
-/// response.
+/// The slowest accepted upload rate, in bytes per second. A request's timeout grows with its body
+/// at this rate.
 const UPLOAD_RATE_MIN: u64 = 16 << 10;
 /// How many connections a client keeps for later requests.
 const KEPT_MAX: usize = 4;
 const AGENT: &str = concat!("coracle/", env!("CARGO_PKG_VERSION"));
 
-/// Why a request has no response, or a response no whole body. No text has a URL, which may hold a
-/// secret, or the server's own words.
+/// An error from sending a request or reading its response. Messages never contain a URL, which may
+/// hold a secret, or text from the server.
 #[derive(Debug, thiserror::Error)]
 pub enum HttpError {
-    /// There is no connection.
+    /// The connection could not be opened.
     #[error(transparent)]
     Connect(#[from] ConnectError),
     /// The TLS handshake with a host failed.
@@ -48,7 +48,7 @@ pub enum HttpError {
     /// The server redirected too often.
     #[error("stopped after {REDIRECTS_MAX} redirects")]
     Redirects,
-    /// The connection broke, or the server speaks no HTTP.
+    /// The connection broke, or the server does not speak HTTP.
     #[error("{}", with_cause(.0))]
     Protocol(hyper::Error),
     /// The server took longer than a minute.
@@ -68,14 +68,13 @@ fn with_cause(error: &hyper::Error) -> String {
 /// A request whose body is in memory, so that it can be repeated.
 #[derive(Clone, Debug)]
 pub struct Request {
-    /// The method.
     pub method: Method,
     /// An `http://` or `https://` URL.
     pub url: Url,
-    /// The headers, besides `Host`, `User-Agent` and `Content-Length`. `Authorization` goes only to
-    /// the URL's origin.
+    /// The headers, other than `Host`, `User-Agent` and `Content-Length`. `Authorization` is sent
+    /// only to the URL's origin.
     pub headers: HeaderMap,
-    /// The body. It goes only to the URL's origin.
+    /// The body, which is sent only to the URL's origin.
     pub body: Bytes,
 }
 
@@ -115,16 +114,14 @@ impl Request {
 /// The head of a response, and its unread body.
 #[derive(Debug)]
 pub struct Response {
-    /// The status.
     pub status: StatusCode,
-    /// The headers.
     pub headers: HeaderMap,
     /// The URL that answered, after all redirects.
     pub url: Url,
-    /// The reach of a request to a URL that this response names, such as the realm of a token.
+    /// The addresses allowed for a URL that this response refers to, such as a token realm.
     pub onward: Reach,
-    /// Whether the response may come from a [restricted](is_restricted) address. Then no tenant may
-    /// see its contents.
+    /// Whether the response may come from a [restricted](is_restricted) address, in which case
+    /// tenants must not see its contents.
     pub is_restricted: bool,
     body: Incoming,
 }
@@ -151,7 +148,7 @@ impl Response {
         let frame = timeout(SILENCE_MAX, self.body.frame())
             .await
             .map_err(|_| HttpError::Timeout)?;
-        // The only frame without data has the trailers, which come last.
+        // The only frame without data is the trailers, which come last.
         Ok(frame
             .transpose()
             .map_err(HttpError::Protocol)?
@@ -198,7 +195,7 @@ pub struct HttpClient {
 }
 
 impl HttpClient {
-    /// A client without connections. It uses these settings for every `https://` URL.
+    /// Creates a client that uses these settings for every `https://` URL.
     pub fn new(tls: TlsClient) -> Self {
         Self {
             tls,
@@ -206,15 +203,15 @@ impl HttpClient {
         }
     }
 
-    /// Sends a request and follows redirects. `reach` applies to the request's URL; a redirect
-    /// never gets more.
+    /// Sends a request and follows redirects. `reach` applies to the request's URL, and a redirect
+    /// never widens it.
     ///
-    /// A request that writes follows only 307 and 308, and only within its origin. Any other
-    /// redirect is its response.
+    /// Requests other than GET and HEAD follow only 307 and 308, and only within their origin. Any
+    /// other redirect is returned as the response.
     ///
     /// # Errors
     ///
-    /// When no response comes. A response with any status is no error.
+    /// Fails if there is no response. An error status is not a failure.
     pub fn send(
         &self,
         mut request: Request,
@@ -236,6 +233,7 @@ impl HttpClient {
                     return Ok(response);
                 }
                 let location = response.location()?;
+                // Never send a body or credentials to another origin.
                 if location.origin() != request.url.origin() {
                     if !request.only_reads() {
                         return Ok(response);
@@ -318,8 +316,8 @@ impl HttpClient {
         })
     }
 
-    /// A kept connection whose last response has been read. It may have been opened with a wider
-    /// reach, so it is checked again.
+    /// Takes a pooled connection whose last response has been read. It may have been opened with
+    /// wider permissions, so its peer is checked again.
     fn take(&self, url: &Url, reach: Reach) -> Option<Connection> {
         let origin = url.origin();
         let mut kept = self.kept();

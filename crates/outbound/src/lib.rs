@@ -1,15 +1,15 @@
 //! The one client for servers outside the cluster: registries, webhooks, the servers of guests, and
 //! Redis.
 //!
-//! - [`Reach`] says where a tenant may make the member connect.
-//! - [`Route`] resolves a name once, checks the addresses, and connects to those addresses or
-//!   through the proxy of the environment.
-//! - [`TlsClient`] verifies servers with the machine's CAs or with given ones, and explains a
-//!   failed handshake.
-//! - [`HttpClient`] sends requests over the three, and checks every redirect again.
+//! - [`Reach`] defines which addresses a tenant may make the member connect to.
+//! - [`Route`] resolves a name once, checks the addresses, and connects to them directly or through
+//!   the environment's proxy.
+//! - [`TlsClient`] verifies servers with the host's CAs or given ones, and explains failed
+//!   handshakes.
+//! - [`HttpClient`] builds on these three to send requests, and checks every redirect again.
 //!
-//! The crate knows no pods and no Services. The Dialer decides whether a name is outside the
-//! cluster, and applies NetworkPolicies.
+//! This crate knows nothing about pods or Services. The Dialer decides whether a name is outside
+//! the cluster, and applies NetworkPolicies.
 
 mod client;
 mod proxy;

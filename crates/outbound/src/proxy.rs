@@ -1,7 +1,7 @@
 //! The HTTP proxies of `HTTP_PROXY`, `HTTPS_PROXY` and `NO_PROXY`, and connections through them.
 //!
-//! The process reads the variables once. A name in upper case wins over the same in lower case, as
-//! in Go.
+//! The process reads the variables once. As in Go, an uppercase name takes precedence over its
+//! lowercase form.
 
 use std::pin::pin;
 use std::sync::{Arc, LazyLock};
@@ -21,13 +21,14 @@ use crate::reach::Reach;
 use crate::route::{CONNECT_TIMEOUT, ConnectError, Route, Scheme};
 use crate::tls::{Alpn, HandshakeError, TlsClient, Trust};
 
-/// The bytes that wait in each direction between a client and its relay.
+/// The buffer size in each direction between a client and its relay.
 const RELAY_BUFFER_BYTES: usize = 16 << 10;
 
 static OF_PROCESS: LazyLock<Proxies> =
     LazyLock::new(|| Proxies::read(|name| std::env::var(name).ok()));
 
-/// Why a proxy gave no connection. No text has the proxy's password, or a page that the proxy sent.
+/// An error from connecting through a proxy. Messages never contain the proxy's password, or a page
+/// that it sent.
 #[derive(Debug, thiserror::Error)]
 pub enum ProxyError {
     /// The variable of this name is malformed, or names a SOCKS proxy.
@@ -46,12 +47,12 @@ pub enum ProxyError {
         "the member's proxy refused a tunnel to {server}: {status}; NO_PROXY lists the hosts that need no proxy"
     )]
     Refused {
-        /// The host and the port of the tunnel's end.
+        /// The host and port of the tunnel's target.
         server: String,
-        /// The proxy's answer.
+        /// The status of the proxy's response.
         status: StatusCode,
     },
-    /// The proxy closed the connection, or speaks no HTTP.
+    /// The proxy closed the connection, or does not speak HTTP.
     #[error("the member's proxy failed: {0}")]
     Protocol(#[from] hyper::Error),
     /// The server's name does not fit into a request.
@@ -90,14 +91,14 @@ impl Proxies {
             values.into_iter().flatten().find(|value| !value.is_empty())
         };
         let exceptions = value("NO_PROXY").unwrap_or_default();
-        // The library's `*` covers only names, and no IP address.
+        // In the library, `*` matches only names and not IP addresses.
         if exceptions.split(',').any(|entry| entry.trim() == "*") {
             return Self::default();
         }
         let variable = |name: &'static str| {
             let proxy = Proxy::parse(&value(name)?);
-            // The library ignores a malformed value, which would send requests past the proxy. So
-            // it only matches hosts here.
+            // The library ignores a malformed value, which would let requests bypass the proxy. Use
+            // it only to match hosts.
             let hosts = Matcher::builder()
                 .all("placeholder")
                 .no(&exceptions)
@@ -136,7 +137,7 @@ pub(crate) struct Proxy {
     host: String,
     port: u16,
     is_tls: bool,
-    /// It is marked as sensitive, so `Debug` hides it.
+    /// Marked as sensitive, so `Debug` hides it.
     authorization: Option<HeaderValue>,
 }
 
@@ -163,7 +164,7 @@ impl Proxy {
         })
     }
 
-    /// A stream that behaves like a connection to the server.
+    /// Opens a stream that behaves like a direct connection to the server.
     pub(crate) async fn connect(
         &self,
         scheme: Scheme,
@@ -213,8 +214,8 @@ impl Proxy {
         Ok(Box::new(TokioIo::new(hyper::upgrade::on(response).await?)))
     }
 
-    /// Most proxies open tunnels only to port 443, and want plain requests with a whole URL. A task
-    /// rewrites the client's requests so. It always names the server that was checked, whatever the
+    /// Spawns a task that rewrites the client's requests to use absolute URLs, because most proxies
+    /// only tunnel to port 443. The URL always names the server that was checked, whatever the
     /// client sends.
     async fn relay(&self, stream: Stream, server: String) -> Result<Stream, ProxyError> {
         let host = HeaderValue::try_from(&server).map_err(http::Error::from)?;
@@ -269,7 +270,7 @@ impl Proxy {
     }
 }
 
-/// A host as a URL has it: an IPv6 address needs brackets.
+/// Formats a host for a URL, where an IPv6 address needs brackets.
 fn bracketed(host: &str) -> String {
     if host.contains(':') {
         format!("[{host}]")

@@ -1,5 +1,5 @@
-//! Where a tenant may make the member connect. The check takes resolved addresses, so no spelling
-//! of a name gets around it.
+//! Limits the addresses that a tenant may make the member connect to. The check runs on resolved
+//! addresses, so no spelling of a name can bypass it.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -14,8 +14,8 @@ const METADATA: [IpAddr; 3] = [
 pub const RESTRICTED: &str =
     "no pod may connect to the machine's loopback or to a link-local or metadata address";
 
-/// Whether servers at an address trust a client for being on this machine. That covers the
-/// loopback, and the addresses where clouds serve credentials.
+/// Whether servers at an address trust a client just for running on this machine. This covers
+/// loopback and the addresses where clouds serve credentials.
 pub fn is_restricted(address: IpAddr) -> bool {
     let address = address.to_canonical();
     let is_link_local = match address {
@@ -29,18 +29,18 @@ pub fn is_restricted(address: IpAddr) -> bool {
         || METADATA.contains(&address)
 }
 
-/// The addresses that a connection may go to. It depends on who chose the server.
+/// The addresses that a connection may use, which depend on who chose the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reach {
     /// An administrator chose the server: any address.
     Administrator,
     /// A tenant or a remote server chose it: any address that is not [restricted](is_restricted).
     Tenant,
-    /// A tenant's addresses and the loopback, for the registry in an image's name. Developers run a
-    /// registry there.
+    /// Like `Tenant`, plus loopback. Used for the registry in an image's name, since developers
+    /// often run one locally.
     TenantOrLoopback,
-    /// A tenant's addresses and one server at a restricted address, which has referred the client
-    /// to itself.
+    /// Like `Tenant`, plus one server at a restricted address that referred the client back to
+    /// itself.
     TenantOr(SocketAddr),
 }
 
@@ -56,10 +56,11 @@ impl Reach {
         is_exception || !is_restricted(address.ip())
     }
 
-    /// Where a server may send the client next. `peer` is its address, or `None` behind a proxy.
+    /// Returns the addresses that a server may redirect the client to. `peer` is the server's
+    /// address, or `None` behind a proxy.
     ///
-    /// A server on the loopback may be a tenant's pod behind a node port, so it does not get the
-    /// rest of the loopback.
+    /// A server on loopback may be a tenant's pod behind a node port, so it cannot redirect to
+    /// other loopback ports.
     pub(crate) fn onward(self, peer: Option<SocketAddr>) -> Self {
         match (self, peer) {
             (Self::Administrator, _) => self,

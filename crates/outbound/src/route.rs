@@ -1,5 +1,5 @@
-//! From a host's name to a connection. The addresses that were checked are the ones that are
-//! dialed, so a name cannot change in between.
+//! Resolves a host name and connects to it. The addresses that were checked are the ones that are
+//! dialed, which prevents DNS rebinding.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -16,7 +16,7 @@ use crate::reach::{RESTRICTED, Reach, is_restricted};
 
 /// How long one address may take to accept a connection.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// The most addresses of one name that are tried, in each of IPv4 and IPv6.
+/// The maximum number of a name's addresses to try, per IP version.
 const ADDRESSES_MAX: usize = 8;
 /// The head start of the preferred IP version (RFC 8305). Many networks have an IPv6 route that
 /// leads nowhere.
@@ -25,7 +25,7 @@ const FALLBACK_DELAY: Duration = Duration::from_millis(250);
 /// DNS queries.
 const PROXIED_LOOKUP_WAIT: Duration = Duration::from_secs(3);
 
-/// What the client will speak, which selects the proxy.
+/// The protocol that the client will speak, which selects the proxy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scheme {
     /// HTTP/1.1 without TLS: `HTTP_PROXY` applies.
@@ -36,13 +36,13 @@ pub enum Scheme {
     Tcp,
 }
 
-/// Why there is no connection. The texts are Go's, which Kubernetes' users know.
+/// A connection error. The messages match Go's, which Kubernetes users know.
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectError {
     /// The name has no address.
     #[error("lookup {0}: no such host")]
     NoSuchHost(String),
-    /// The [`Reach`] allows no address of the name. This is the first of them.
+    /// The [`Reach`] allows none of the name's addresses. Holds the first one.
     #[error("dial tcp {0}: connect: no route to host: {RESTRICTED}")]
     Restricted(SocketAddr),
     /// Nothing listens at the address.
@@ -54,7 +54,7 @@ pub enum ConnectError {
     /// The operating system reported another error.
     #[error("dial tcp {0}: connect: {1}")]
     Io(SocketAddr, io::Error),
-    /// The proxy gave no connection.
+    /// Connecting through the proxy failed.
     #[error(transparent)]
     Proxy(#[from] ProxyError),
 }
@@ -106,7 +106,7 @@ impl Route {
                 .unwrap_or_default(),
             None => lookup(host, port).await,
         };
-        // To the proxy such an address would mean its own machine.
+        // Bypass the proxy, which would take such an address to mean its own machine.
         if found.iter().any(|address| is_restricted(address.ip())) {
             proxy = None;
         }
@@ -135,15 +135,15 @@ impl Route {
         &self.addresses
     }
 
-    /// Applies a further rule, such as a NetworkPolicy, and drops the addresses that it refuses.
+    /// Applies another rule, such as a NetworkPolicy, and drops the addresses that it rejects.
     ///
-    /// A proxy chooses the address itself, so then the rule must allow all of them. If only the
-    /// proxy knows the name, the rule is asked about `0.0.0.0`, which only a rule for every address
-    /// allows.
+    /// A proxy chooses the address itself, so with a proxy the rule must allow all of them. If only
+    /// the proxy can resolve the name, the rule is checked against `0.0.0.0`, which only a
+    /// catch-all rule allows.
     ///
     /// # Errors
     ///
-    /// The rule's last refusal, when no connection is possible any more.
+    /// Returns the rule's last error if no connection remains possible.
     pub fn restrict<E>(mut self, rule: impl Fn(IpAddr) -> Result<(), E>) -> Result<Self, E> {
         if self.addresses.is_empty() {
             rule(Ipv4Addr::UNSPECIFIED.into())?;
@@ -185,6 +185,7 @@ impl Route {
         if fallback.is_empty() {
             return self.first_to_accept(preferred).await;
         }
+        // Happy Eyeballs: give the preferred IP version a head start, then race both.
         let mut preferred = pin!(self.first_to_accept(preferred));
         let fallback = pin!(self.first_to_accept(fallback));
         let early = timeout(FALLBACK_DELAY, preferred.as_mut()).await;
@@ -215,14 +216,15 @@ impl Route {
     }
 }
 
-/// A connection, and where it went.
+/// A connection and its peer's address.
 pub(crate) struct Opened {
     pub(crate) stream: Stream,
     /// `None` behind a proxy.
     pub(crate) peer: Option<SocketAddr>,
 }
 
-/// The addresses of a name, by the machine's resolver and in its order. A failed lookup has none.
+/// Resolves a name with the host's resolver, keeping its order. A failed lookup returns no
+/// addresses.
 pub async fn lookup(host: &str, port: u16) -> Vec<SocketAddr> {
     tokio::net::lookup_host((host, port))
         .await
@@ -244,7 +246,7 @@ pub async fn tcp(address: SocketAddr) -> Result<TcpStream, ConnectError> {
             io::ErrorKind::ConnectionRefused => ConnectError::Refused(address),
             _ => ConnectError::Io(address, error),
         })?;
-    // Without the option the connection is only slower.
+    // If this fails, the connection is only slower.
     let _ = stream.set_nodelay(true);
     Ok(stream)
 }

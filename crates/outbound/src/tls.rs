@@ -1,4 +1,4 @@
-//! The TLS settings of clients: whom they trust, and which certificate they show.
+//! TLS client settings: which servers to trust, and which certificate to present.
 
 mod error;
 mod identity;
@@ -19,12 +19,11 @@ pub use error::HandshakeError;
 pub use identity::{IdentityError, Pem, certified_key};
 use verifier::Verifier;
 
-/// The machine's CAs, or those of `SSL_CERT_FILE` and `SSL_CERT_DIR`. They are read at their first
-/// use.
+/// The host's CAs, or those in `SSL_CERT_FILE` and `SSL_CERT_DIR`, loaded on first use.
 static MACHINE: LazyLock<Arc<Authorities>> =
     LazyLock::new(|| Authorities::of(rustls_native_certs::load_native_certs().certs));
 
-/// The provider of ciphers. As a client it offers X25519 first, because the library's first choice,
+/// Returns the cryptography provider. Clients offer X25519 first, because the library's default,
 /// secp384r1, is far slower.
 #[expect(
     deprecated,
@@ -38,7 +37,7 @@ pub fn provider() -> Arc<CryptoProvider> {
     Arc::new(provider)
 }
 
-/// A bundle has no usable certificate. The text is Kubernetes' own.
+/// A bundle has no usable certificate. The message matches Kubernetes'.
 #[derive(Debug, thiserror::Error)]
 #[error("unable to load root certificates: unable to parse bytes as PEM block")]
 pub struct BundleError;
@@ -87,10 +86,10 @@ impl Authorities {
 /// The servers that a client accepts.
 #[derive(Clone, Debug)]
 pub enum Trust {
-    /// Those whose certificate is in one of these sets or is signed by one of them, is valid now,
-    /// and has the server's name.
+    /// Servers with a currently valid certificate for their name that is in one of these sets, or
+    /// signed by a CA in them.
     Authorities(Vec<Arc<Authorities>>),
-    /// Every server that has the key of its certificate.
+    /// Any server that holds its certificate's private key.
     Any,
 }
 
@@ -108,18 +107,16 @@ pub enum Alpn {
     None,
     /// HTTP/1.1.
     Http1,
-    /// HTTP/2, and else HTTP/1.1.
+    /// HTTP/2, with HTTP/1.1 as the fallback.
     Http2OrHttp1,
 }
 
 /// The TLS settings of a client.
 #[derive(Clone, Debug)]
 pub struct TlsClient {
-    /// The servers that it accepts.
     pub trust: Trust,
-    /// The certificate that it shows to a server that asks for one.
+    /// The client certificate, which is presented if the server asks for one.
     pub identity: Option<Arc<CertifiedKey>>,
-    /// The protocols that it offers.
     pub alpn: Alpn,
 }
 
@@ -133,7 +130,7 @@ impl TlsClient {
         }
     }
 
-    /// The settings as rustls takes them.
+    /// Builds the rustls configuration.
     pub fn config(&self) -> ClientConfig {
         let provider = provider();
         let verifier = Verifier {
@@ -159,7 +156,8 @@ impl TlsClient {
         config
     }
 
-    /// Does the handshake with a server of this DNS name or IP address. The caller limits the time.
+    /// Performs the handshake with a server, given its DNS name or IP address. The caller must
+    /// apply a timeout.
     ///
     /// # Errors
     ///

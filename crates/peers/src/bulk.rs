@@ -1,9 +1,9 @@
 //! Separate connections for traffic that would delay the control connection: snapshots, requests
-//! for remote pods, connections to pods, calls of their exports, and status queries.
+//! for remote pods, connections to pods, calls to their exports, and status queries.
 //!
-//! The protocol is HTTP/1.1, so that requests pass unchanged. The receiver trusts the user that a
-//! full member names. A worker gets only connections to pods and to the API server, and the routes
-//! for workers.
+//! The protocol is HTTP/1.1, so that requests can be forwarded unchanged. The receiver trusts the
+//! user that a full member names. A worker may only connect to pods and to the API server, and use
+//! the worker routes.
 
 use std::io;
 use std::net::SocketAddr;
@@ -46,23 +46,23 @@ use super::tunnel::Tunnel;
 use super::{MemberReport, SentSnapshot};
 use crate::worker;
 
-/// The header with the user of a forwarded request.
+/// The header that carries the user of a forwarded request.
 pub const USER: &str = "coracle-user";
-/// How long the head of a request may take, and an answer that needs no pod.
+/// The timeouts for reading a request's head, and for a response that does not depend on a pod.
 pub const HEAD_WAIT: Duration = Duration::from_secs(10);
 const ANSWER_WAIT: Duration = Duration::from_secs(30);
-/// How often a state is begun again where its connection broke.
+/// How many times a snapshot transfer is attempted if its connection breaks.
 const TRIES: u32 = 10;
 const RETRY: Duration = Duration::from_millis(500);
-/// Bodies of the own routes, other than pieces.
+/// The body size limit for the peer routes, except for snapshot chunks.
 pub const BODY_BYTES_MAX: usize = 1 << 20;
 /// The largest usage report of a member. 10,000 containers take less than 2 MiB.
 const USAGE_BYTES_MAX: usize = 8 << 20;
-/// The largest answer to a call. The answering member applies a lower bound.
+/// The largest response to a call. The responding member enforces a smaller limit.
 const REPLY_BYTES_MAX: usize = 4 << 20;
-/// The longest version that a member reports.
+/// The maximum length of the version string that a member reports.
 const VERSION_CHARS_MAX: usize = 40;
-/// The protocol that a connection to a pod turns into: [`tunnel`].
+/// The protocol that a connection to a pod upgrades to. See [`tunnel`].
 pub const PASSAGE: &str = "coracle-passage";
 
 /// The user of a forwarded request.
@@ -74,14 +74,14 @@ struct PassedUser {
     extra: std::collections::BTreeMap<String, Vec<String>>,
 }
 
-/// A piece of a snapshot, or a query for the number of bytes received.
+/// A chunk of a snapshot, or a query for the number of bytes received.
 #[derive(Debug, Deserialize, Serialize)]
 pub struct Piece {
     pub state: StateId,
     pub offset: u64,
 }
 
-/// The end of a state.
+/// The final request of a snapshot transfer.
 #[derive(Debug, Deserialize, Serialize)]
 pub struct Complete {
     pub state: StateId,
@@ -89,7 +89,7 @@ pub struct Complete {
     pub message: String,
 }
 
-/// A port of a pod.
+/// A request to connect to a pod's port.
 #[derive(Debug, Deserialize, Serialize)]
 pub struct Dial {
     pub node: String,
@@ -102,7 +102,7 @@ pub struct Dial {
 }
 
 impl Network {
-    /// A connection for one request after another.
+    /// Opens a connection for sequential requests.
     pub async fn bulk(&self, to: MemberId) -> io::Result<Http1Sender> {
         let stream = Revocable::new(self.connect(to, BULK).await?, to, &self.roster);
         let (sender, connection) = http1(Box::new(stream)).await.map_err(io::Error::other)?;
@@ -110,7 +110,7 @@ impl Network {
         Ok(sender)
     }
 
-    /// A member's Raft status; `None` when it does not answer.
+    /// Fetches a member's Raft status. Returns `None` if the member does not respond.
     pub(super) async fn report(&self, to: MemberId) -> Option<MemberReport> {
         if self.is_silent(to) {
             return None;
@@ -125,7 +125,8 @@ impl Network {
             serde_json::from_slice::<MemberReport>(&bytes).ok()
         };
         let mut report = timeout(super::STATUS_WAIT, asked).await.ok()??;
-        // Commands print the version, and decide by the status.
+        // Do not trust the report blindly. The CLI prints the version to a terminal and bases
+        // decisions on the status, which only a full member may report.
         report.version = report
             .version
             .chars()
@@ -136,7 +137,8 @@ impl Network {
         Some(report)
     }
 
-    /// Asks a reachable member for the addresses of other members. Empty if it does not answer.
+    /// Asks a reachable member for the addresses of other members. The result is empty if it does
+    /// not respond.
     pub(super) async fn whereabouts(
         &self,
         at: MemberId,
@@ -157,17 +159,19 @@ impl Network {
             .collect()
     }
 
-    /// The usage of a member's nodes. Empty if it does not answer.
+    /// Fetches the resource usage of a member's nodes. The result is empty if the member does not
+    /// respond.
     pub(super) async fn usage(&self, of: MemberId) -> Vec<NodeUsage> {
         if self.is_silent(of) {
             return Vec::new();
         }
         let mut usages: Vec<NodeUsage> = self.measured(of, "/usage").await.unwrap_or_default();
+        // A worker may report only on its own node.
         usages.retain(|usage| self.roster.is_full(of) || usage.node == self.roster.name(of));
         usages
     }
 
-    /// A member's measurements at a path; `None` when it does not answer.
+    /// Fetches a member's measurements from `path`. Returns `None` if the member does not respond.
     pub(super) async fn measured<T: serde::de::DeserializeOwned>(
         &self,
         of: MemberId,
@@ -189,8 +193,8 @@ impl Network {
         timeout(super::STATUS_WAIT, asked).await.ok().flatten()
     }
 
-    /// Sends a whole state, and begins again where a connection broke; false when it did not get
-    /// there.
+    /// Sends a snapshot, retrying if the connection breaks. Returns `false` if it was not
+    /// delivered.
     pub(super) async fn send_state(&self, to: MemberId, snapshot: SentSnapshot) -> bool {
         let mark = snapshot.mark;
         let bytes = snapshot.state.clone();
@@ -228,7 +232,8 @@ impl Network {
                 .unwrap_or(usize::MAX)
                 .min(snapshot.state.len());
             let end = snapshot.state.len().min(rest + PIECE_BYTES);
-            // The first question brings nothing: some of it may be there.
+            // The first request carries no data. It asks how much the receiver has from an earlier
+            // attempt.
             let bytes = if have.is_some() {
                 snapshot.state.slice(rest..end)
             } else {
@@ -247,6 +252,7 @@ impl Network {
             if now >= state.total {
                 break;
             }
+            // Give up if a chunk made no progress, rather than resending it forever.
             if have.is_some() && now <= offset {
                 return Err(io::Error::other("the other member refused the snapshot"));
             }
@@ -264,7 +270,7 @@ impl Network {
         answered(&mut sender, end).await
     }
 
-    /// A connection to a port of a pod that a node of another member runs.
+    /// Connects to a port of a pod that runs on another member's node.
     pub async fn dial(&self, to: MemberId, target: &PodPort) -> Result<ByteStream, OpenError> {
         let PodPort {
             node,
@@ -286,7 +292,7 @@ impl Network {
             .await
     }
 
-    /// A connection of a worker's pod to the API server of a full member. The pod's TLS ends there.
+    /// Connects a worker's pod to a full member's API server, which terminates the pod's TLS.
     pub async fn dial_api_server(&self) -> Result<ByteStream, OpenError> {
         let member = self
             .upstream()
@@ -295,7 +301,7 @@ impl Network {
         self.open(member, worker::API, Vec::new()).await
     }
 
-    /// The stream of this worker's objects from a full member.
+    /// Opens the stream of this worker's objects from a full member.
     pub(crate) async fn feed(
         &self,
         from: MemberId,
@@ -323,7 +329,7 @@ impl Network {
         ))
     }
 
-    /// Asks for a connection that turns into a [`tunnel`].
+    /// Opens a connection and upgrades it to a [`tunnel`].
     async fn open(&self, to: MemberId, path: &str, body: Vec<u8>) -> Result<ByteStream, OpenError> {
         let failed = |error: &dyn std::fmt::Display| {
             OpenError::unreachable(format!(
@@ -355,8 +361,8 @@ impl Network {
             .map_err(|_| failed(&late()))?
     }
 
-    /// Sends an encoded call, once. The pod's member bounds the call's time, so this waits for as
-    /// long as that member is heard.
+    /// Sends an encoded call at most once. The pod's member enforces the call's timeout, so this
+    /// waits for as long as that member stays responsive.
     pub async fn call(&self, to: MemberId, path: &str, call: Bytes) -> Result<Bytes, Unanswered> {
         let not_sent = |error: &dyn std::fmt::Display| Unanswered::NotSent(error.to_string());
         let lost = |error: &dyn std::fmt::Display| Unanswered::Lost(error.to_string());
@@ -377,6 +383,7 @@ impl Network {
             let sent = sender
                 .try_send_request(request(Method::POST, path, Body::from(call)))
                 .await;
+            // hyper returns the request only if it was never sent. Otherwise the call may have run.
             let response = sent.map_err(|mut error| match error.take_message() {
                 Some(_) => not_sent(&error.into_error()),
                 None => lost(&error.into_error()),
@@ -386,7 +393,7 @@ impl Network {
                 .collect()
                 .await
                 .map_err(|error| lost(&error))?;
-            // A member answers with another code only before it looks at the call.
+            // A member returns an error status only before it starts processing the call.
             if code.is_success() {
                 Ok(reply.to_bytes())
             } else {
@@ -407,8 +414,8 @@ impl Network {
         Ok(reply)
     }
 
-    /// Has a member answer a request of a user as if it had come there. `place` is held as long as
-    /// a connection that switches protocols.
+    /// Forwards a user's request to another member, which handles it as if it had arrived directly.
+    /// If the connection is upgraded, `permit` is held until it closes.
     pub async fn pass_on(
         &self,
         to: MemberId,
@@ -441,7 +448,7 @@ impl Network {
         } else {
             of_stream(&parts.headers)
         };
-        // This member has checked the credentials, and the body gets new framing.
+        // This member has already checked the credentials, and the body is framed again.
         for name in [
             header::AUTHORIZATION,
             header::CONTENT_LENGTH,
@@ -452,7 +459,8 @@ impl Network {
         request
             .headers_mut()
             .insert(header::HOST, HeaderValue::from_static("kubernetes"));
-        // A worker sees no roles, and this member has authorized the request.
+        // A worker has no roles to check against, and this member has already authorized the
+        // request.
         let authorized = UserInfo::admin("system:coracle:members");
         request.headers_mut().insert(
             USER,
@@ -462,6 +470,8 @@ impl Network {
             .send_request(request)
             .await
             .map_err(|error| unreachable(&error))?;
+        // Workers are not trusted, so they must not control the headers or content type that the
+        // client sees.
         if !is_trusted {
             let kind = if response.status().is_success() {
                 "text/plain"
@@ -503,8 +513,8 @@ impl Network {
     }
 }
 
-/// The headers that logs and sessions need. A worker reads no others of a client, and cannot
-/// redirect it or set its cookies.
+/// Keeps only the headers that logs and streaming sessions need. This hides a client's other
+/// headers from a worker, and prevents the worker from redirecting the client or setting cookies.
 fn of_stream(headers: &http::HeaderMap) -> http::HeaderMap {
     let is_needed = |name: &str| {
         matches!(name, "connection" | "upgrade")
@@ -518,7 +528,7 @@ fn of_stream(headers: &http::HeaderMap) -> http::HeaderMap {
         .collect()
 }
 
-/// The body of an answer, and the connection that it comes over.
+/// A response body that keeps its connection alive.
 struct Connected {
     _sender: Http1Sender,
     body: IncomingBody,
@@ -554,7 +564,7 @@ pub fn request(method: Method, path: &str, body: Body) -> Request<BoxBody> {
     request
 }
 
-/// The value that a request is answered with.
+/// Sends a request and decodes the JSON response.
 async fn answered<T: serde::de::DeserializeOwned>(
     sender: &mut Http1Sender,
     request: Request<BoxBody>,
@@ -578,7 +588,7 @@ async fn answered<T: serde::de::DeserializeOwned>(
     timeout(ANSWER_WAIT, asked).await.map_err(|_| late())?
 }
 
-/// A short body.
+/// Reads a whole body of at most [`BODY_BYTES_MAX`] bytes.
 async fn whole(body: IncomingBody) -> io::Result<Bytes> {
     Ok(Limited::new(body, BODY_BYTES_MAX)
         .collect()
@@ -605,7 +615,7 @@ fn passed_user(user: &UserInfo) -> Result<HeaderValue, Status> {
         .map_err(|error| Status::internal(error.to_string()))
 }
 
-/// Decodes the header [`USER`]. `None` if it is malformed.
+/// Decodes the [`USER`] header. Returns `None` if it is malformed.
 pub fn user_of(value: &HeaderValue) -> Option<UserInfo> {
     let text = STANDARD.decode(value.as_bytes()).ok()?;
     let PassedUser {
@@ -622,7 +632,7 @@ pub fn user_of(value: &HeaderValue) -> Option<UserInfo> {
     })
 }
 
-/// Answers a member with this key, until its connection ends or it is removed.
+/// Serves a member's requests until its connection closes or the member is removed.
 pub(super) async fn serve(
     network: &Arc<Network>,
     (from, identity): (MemberId, String),
@@ -631,6 +641,7 @@ pub(super) async fn serve(
     let stream = Revocable::new(stream, from, &network.roster);
     let service = hyper::service::service_fn(|request: Request<IncomingBody>| {
         let network = Arc::clone(network);
+        // Check on every request, because the member may have been removed since it connected.
         let verdict = network.roster.verdict(from, &identity);
         async move {
             let answered = match verdict {
@@ -666,7 +677,7 @@ pub(super) async fn serve(
     }
 }
 
-/// The response to another member, or the status code and the text of a refusal.
+/// The response to another member, or the status code and message of a rejection.
 pub type Answered = Result<Response<Body>, (StatusCode, String)>;
 
 /// The member behind a [`Network`], which receives what other members send.
@@ -674,10 +685,10 @@ pub trait PeerHandler: std::fmt::Debug + Send + Sync {
     /// The replica whose control loop receives the messages of control connections.
     fn replica(&self) -> &Replica;
 
-    /// Stops the member when the task of a connection panics.
+    /// The supervisor that stops the member if a connection's task panics.
     fn supervisor(&self) -> &Supervisor;
 
-    /// Answers a request on a bulk connection. `from` is authenticated, and may be a worker.
+    /// Handles a request on a bulk connection. `from` is authenticated, but may be a worker.
     fn answer(
         self: Arc<Self>,
         network: &Arc<Network>,

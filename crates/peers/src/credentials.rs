@@ -1,7 +1,8 @@
-//! The credentials between members: certificates of the peers' authority, which is separate from
-//! the users'.
+//! Credentials for connections between members. Their certificates come from the peer CA, which is
+//! separate from the CA for users.
 //!
-//! A certificate says an id; whether that id is a member, and has that key, the roster says.
+//! A certificate only states an ID. The roster decides whether that ID is a member and owns that
+//! key.
 
 use std::fmt;
 use std::sync::Arc;
@@ -18,22 +19,22 @@ use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::server::{ClientHello, WebPkiClientVerifier};
 use rustls::sign::SingleCertAndKey;
 
-/// The protocols between members: for Raft's messages, for requests, and for a connection that
-/// carries one of the others.
+/// The ALPN protocols between members: for Raft messages, for requests, and for a connection that
+/// carries one of the other two.
 pub const CONTROL: &[u8] = b"coracle-control/1";
 pub(crate) const BULK: &[u8] = b"coracle-bulk/1";
 pub(crate) const PATH: &[u8] = b"coracle-path/1";
-/// Where members have their names.
+/// The DNS domain of the names in member certificates.
 const DOMAIN: &str = "members.coracle.internal";
-/// The days of a member's certificate. The roster revokes it, so an earlier end would only lock out
-/// a member whose clock is wrong.
+/// The lifetime of a member certificate, in days. The roster handles revocation, so a shorter
+/// lifetime would only lock out members whose clocks are wrong.
 const DAYS: i64 = 200 * 365;
 
 /// A member's own credentials.
 pub struct Credentials {
     id: MemberId,
     key: KeyPair,
-    /// Whether the member lacks the key of the authority.
+    /// Whether the member lacks the CA's key.
     pub(super) is_worker: bool,
     /// The configuration for inbound connections.
     pub server: Arc<rustls::ServerConfig>,
@@ -50,7 +51,7 @@ impl fmt::Debug for Credentials {
     }
 }
 
-/// A private key of a member, kept in its directory; PEM.
+/// Loads or creates a member's private key, which is stored as PEM in its data directory.
 pub fn member_key(directory: &DataDirectory) -> Result<KeyPair, Error> {
     let new = || tls::new_key().map(|key| key.serialize_pem());
     KeyPair::from_pem(&directory.kept("member.key", new)?).map_err(Error::certificate)
@@ -62,7 +63,7 @@ pub fn identity(key: &impl PublicKeyData) -> String {
 }
 
 impl Credentials {
-    /// The credentials of a member with this key, signed by the peers' authority.
+    /// Creates a member's credentials by signing its key with the peer CA.
     pub fn new(id: MemberId, authority: &Authority, key: KeyPair) -> Result<Self, Error> {
         Self::showing(&sign(id, authority, &key)?, id, authority, key)
     }
@@ -126,7 +127,7 @@ impl Credentials {
         identity(&self.key)
     }
 
-    /// For a connection to another member.
+    /// Returns the client configuration for connecting to another member with `protocol`.
     pub(crate) fn client(&self, protocol: &[u8]) -> Arc<rustls::ClientConfig> {
         Arc::clone(match protocol {
             CONTROL => &self.control,
@@ -136,9 +137,9 @@ impl Credentials {
     }
 }
 
-/// The crypto provider with AES-128-GCM first, which every peer has (RFC 8446, section 9.1). With
-/// hardware AES, bulk transfers take a fifth less time than with AES-256. The server takes the
-/// first cipher.
+/// Returns the crypto provider with AES-128-GCM first, which every peer supports (RFC 8446, section
+/// 9.1). The server picks the first cipher offered. With hardware AES, bulk transfers take a fifth
+/// less time than with AES-256.
 fn fastest_first() -> Arc<CryptoProvider> {
     let mut provider = CryptoProvider::clone(&provider());
     provider
@@ -154,7 +155,7 @@ pub fn is_peer(hello: &ClientHello<'_>) -> bool {
         .is_some_and(|mut protocols| protocols.any(|protocol| protocol.starts_with(b"coracle-")))
 }
 
-/// The name that a member's certificate has.
+/// Returns the server name in a member's certificate.
 pub(crate) fn server_name(id: MemberId) -> Result<ServerName<'static>, Error> {
     ServerName::try_from(dns_name(id)).map_err(|e| Error::tls(&e))
 }
@@ -178,7 +179,7 @@ fn dns_name(id: MemberId) -> String {
     format!("member-{}.{DOMAIN}", id.0)
 }
 
-/// The certificate of a member with this key, PEM.
+/// Signs a member certificate for `key`, and returns it in PEM format.
 pub fn sign(
     id: MemberId,
     authority: &Authority,

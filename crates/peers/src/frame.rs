@@ -8,10 +8,10 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
-/// The longest greeting.
+/// The maximum size of a greeting.
 const GREETING_BYTES_MAX: usize = 16 << 10;
 
-/// Writes a frame; nothing is flushed.
+/// Writes a frame without flushing.
 pub async fn write(stream: &mut (impl AsyncWrite + Unpin), bytes: &[u8]) -> io::Result<()> {
     let length =
         u32::try_from(bytes.len()).map_err(|_| invalid("the message is too long to be sent"))?;
@@ -24,7 +24,6 @@ pub(crate) async fn read(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<By
     read_bounded(stream, PEER_MESSAGE_BYTES_MAX).await
 }
 
-/// Writes a greeting.
 pub async fn greet(
     stream: &mut (impl AsyncWrite + Unpin),
     greeting: &impl Serialize,
@@ -33,7 +32,6 @@ pub async fn greet(
     stream.flush().await
 }
 
-/// Reads a greeting.
 pub(crate) async fn greeting<T: DeserializeOwned>(
     stream: &mut (impl AsyncRead + Unpin),
 ) -> io::Result<T> {
@@ -41,7 +39,7 @@ pub(crate) async fn greeting<T: DeserializeOwned>(
     serde_json::from_slice(&bytes).map_err(io::Error::from)
 }
 
-/// Reads a frame of at most this many bytes.
+/// Reads a frame of at most `most` bytes.
 pub(super) async fn read_bounded(
     stream: &mut (impl AsyncRead + Unpin),
     most: usize,

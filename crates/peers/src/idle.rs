@@ -1,5 +1,5 @@
-//! Connections to other members between two calls. A new one costs a TLS handshake, which takes far
-//! longer than a call.
+//! A pool of idle connections to other members. A new connection needs a TLS handshake, which takes
+//! far longer than a call.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -9,15 +9,15 @@ use coracle_http::client::Http1Sender;
 use coracle_raft::MemberId;
 use tokio::time::Instant;
 
-/// The most idle connections to one member.
+/// The maximum number of idle connections per member.
 const IDLE_MAX: usize = 32;
-/// How long a connection may have been idle. The other member closes it after ten seconds, which
-/// could hit a call in transit.
+/// How long a connection may stay idle and still be reused. The other member closes it after ten
+/// seconds, which could otherwise interrupt a call in transit.
 const AGE_MAX: Duration = Duration::from_secs(5);
 
 type Connections = BTreeMap<MemberId, Vec<(Http1Sender, Instant)>>;
 
-/// The idle connections by member, the newest last.
+/// The idle connections for each member, newest last.
 #[derive(Debug, Default)]
 pub(super) struct IdleConnections(Mutex<Connections>);
 

@@ -1,9 +1,8 @@
-//! Joining a cluster: the messages of the protocol, and the side of the joining machine.
-//! `coracle-server` has the side of the admitting member.
+//! Joining a cluster: the protocol's messages and the joining machine's side. The admitting
+//! member's side is in `coracle-server`.
 //!
-//! The join token holds a secret and the SHA-256 of the authority's certificate. The joining
-//! machine checks the certificate first, so it sends nothing to another cluster or to an
-//! interceptor.
+//! The join token holds a secret and the SHA-256 of the CA certificate. The joining machine checks
+//! the certificate first, so it never sends the secret to another cluster or to an interceptor.
 
 mod client;
 
@@ -18,19 +17,18 @@ use serde::{Deserialize, Serialize};
 /// A machine's request to join.
 #[derive(Debug, Deserialize, Serialize)]
 pub struct Application {
-    /// The token's part behind `::`.
+    /// The part of the token after `::`.
     pub credential: String,
-    /// The requested name of its node.
+    /// The requested node name.
     pub name: String,
-    /// Where it listens.
+    /// The addresses that the machine listens on.
     pub addresses: Vec<String>,
-    /// A certificate signing request, PEM. It proves that the machine has its key.
+    /// A PEM-encoded certificate signing request, which proves that the machine holds its key.
     pub request: String,
-    /// Whether it joins as a worker.
     pub worker: bool,
 }
 
-/// The answer to an admitted machine.
+/// The response to an admitted machine.
 #[derive(Debug, Deserialize, Serialize)]
 pub struct Admission {
     pub id: MemberId,

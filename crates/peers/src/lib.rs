@@ -1,6 +1,6 @@
-//! The transport between members. Members of one process pass messages as values, without encoding.
-//! A full queue or an absent receiver loses the message, as a network would. [`Network`] reaches
-//! the members on other machines.
+//! The transport between members. Members in one process pass messages as values, without encoding
+//! them. A message is dropped if the queue is full or the receiver is absent, as it could be on a
+//! network. [`Network`] reaches the members on other machines.
 //!
 //! Start with [`Peers`], then read the modules in this order:
 //!
@@ -52,7 +52,7 @@ pub use paths::Transport;
 /// How long a member has to report its Raft status.
 const STATUS_WAIT: Duration = Duration::from_secs(2);
 
-/// The members that this process knows, by id: its own, and those behind its network.
+/// The members that this process knows, by ID: its own, and those reachable over the network.
 #[derive(Debug, Default)]
 pub struct Peers {
     inputs: RwLock<BTreeMap<MemberId, mpsc::Sender<Message>>>,
@@ -60,7 +60,7 @@ pub struct Peers {
     left: RwLock<BTreeMap<MemberId, Instant>>,
     /// The links that a test has cut, from the first member to the second.
     cut: RwLock<BTreeSet<(MemberId, MemberId)>>,
-    /// Counts the changes of the links between the members of this process.
+    /// Counts changes to the links between the members in this process.
     link_changes: AtomicU64,
     network: OnceLock<Arc<Network>>,
 }
@@ -96,7 +96,7 @@ impl Peers {
             .expect("nothing panics while it holds the lock")
             .values()
         {
-            // A member with a full queue steps anyway, and each step reads the count.
+            // If the queue is full, the member will step anyway, and each step reads the counter.
             let _ = inputs.try_send(Input::Tick.into());
         }
     }
@@ -118,7 +118,7 @@ impl Peers {
             .expect("nothing panics while it holds the lock")
             .insert(id, Instant::now());
         for others in inputs.values() {
-            // A member with a full queue finds out by its timeout.
+            // A member whose queue is full finds out through its timeout instead.
             let _ = others.try_send(Input::Gone(id).into());
         }
         drop(inputs);
@@ -147,27 +147,27 @@ impl Peers {
             .contains(&(from, to))
     }
 
-    /// Adds the network to members on other machines.
+    /// Attaches the network that reaches members on other machines.
     pub fn connect(&self, network: Arc<Network>) {
         let _ = self.network.set(network);
     }
 
-    /// The way to other machines, if this process has one.
+    /// Returns the network to other machines, if this process has one.
     pub fn network(&self) -> Option<&Arc<Network>> {
         self.network.get()
     }
 
-    /// Takes the member list and the Raft group of this process's member, after either has changed.
+    /// Updates the roster after the member list or the Raft group has changed.
     pub fn follow(&self, view: &View, group: &Membership) {
         if let Some(network) = self.network.get() {
             network.relist(|roster| roster.follow(view, group));
         }
     }
 
-    /// Sends a message without waiting; false when it is lost for certain.
+    /// Sends a message without waiting. Returns `false` if the message is certainly lost.
     pub fn send(&self, from: MemberId, to: MemberId, message: PeerMessage) -> bool {
         if let Some(inputs) = self.inputs_of(from, to) {
-            // A cut link tells the sender nothing.
+            // A cut link drops messages silently, so the sender sees success.
             return self.is_cut(from, to)
                 || inputs.try_send(Input::Peer(from, message).into()).is_ok();
         }
@@ -176,7 +176,7 @@ impl Peers {
             .is_some_and(|network| network.send(to, message))
     }
 
-    /// Sends a whole state; false when it did not arrive.
+    /// Sends a snapshot. Returns `false` if it was not delivered.
     pub async fn send_snapshot(&self, to: MemberId, snapshot: SentSnapshot) -> bool {
         if let Some(inputs) = self.inputs_of(snapshot.from, to) {
             return !self.is_cut(snapshot.from, to) && snapshot.deliver(&inputs).await;
@@ -187,7 +187,8 @@ impl Peers {
         }
     }
 
-    /// A member's Raft status; `None` when it does not run or does not answer in time.
+    /// Returns a member's Raft status, or `None` if the member is not running or does not respond
+    /// in time.
     pub async fn report(&self, id: MemberId) -> Option<MemberReport> {
         let inputs = self
             .inputs
@@ -208,7 +209,7 @@ impl Peers {
         })
     }
 
-    /// The node usage of the remote members that answer in time.
+    /// Returns the node usage of the remote members that respond in time.
     pub async fn usage(&self) -> Vec<NodeUsage> {
         let Some(network) = self.network.get() else {
             return Vec::new();
@@ -221,8 +222,8 @@ impl Peers {
         join_all(asked).await.into_iter().flatten().collect()
     }
 
-    /// The traffic through each other machine that is not silent; `None` for one that does not
-    /// answer.
+    /// Returns the traffic through each other machine that is believed reachable, with `None` for
+    /// any that does not respond.
     pub async fn traffic(&self) -> Vec<Option<Vec<ServiceTraffic>>> {
         let Some(network) = self.network.get() else {
             return Vec::new();
@@ -235,7 +236,7 @@ impl Peers {
         join_all(living.map(|member| network.measured(member, "/traffic"))).await
     }
 
-    /// The member on another machine that a node belongs to, and the way there.
+    /// Returns the network and the member that runs `node`, if that member is on another machine.
     pub fn elsewhere(&self, node: &str) -> Option<(Arc<Network>, MemberId)> {
         let network = self.network.get()?;
         let member = network
@@ -245,13 +246,13 @@ impl Peers {
         Some((Arc::clone(network), member))
     }
 
-    /// Whether a node is on another machine that does not answer at the moment.
+    /// Returns whether a node is on another machine that is currently unresponsive.
     pub fn is_silent(&self, node: &str) -> bool {
         self.elsewhere(node)
             .is_some_and(|(network, member)| network.is_silent(member))
     }
 
-    /// Whether a member is known not to answer.
+    /// Returns whether a member is known to be unresponsive.
     pub fn is_away(&self, id: MemberId) -> bool {
         self.network.get().map_or_else(
             || self.inputs_of(id, id).is_none(),
@@ -259,20 +260,20 @@ impl Peers {
         )
     }
 
-    /// Whether a member has become a separate cluster by a recovery.
+    /// Returns whether a recovery has turned a member into a separate cluster.
     pub fn is_separate(&self, id: MemberId) -> bool {
         self.network
             .get()
             .is_some_and(|network| network.is_separate(id))
     }
 
-    /// The addresses of a member on another machine, each with the reason why it failed, while no
-    /// path works.
+    /// While a remote member is unreachable, returns its addresses and the reason that each one
+    /// failed.
     pub fn failure(&self, id: MemberId) -> Option<String> {
         self.network.get()?.failure(id)
     }
 
-    /// When this process last lost a member.
+    /// Returns when this process last lost contact with a member.
     pub fn lost_at(&self, id: MemberId) -> Option<Instant> {
         let left = self
             .left
@@ -288,7 +289,7 @@ impl Peers {
             .inputs
             .read()
             .expect("nothing panics while it holds the lock");
-        // Drops the late messages of a stopped member.
+        // Drop late messages from a member that has stopped.
         inputs
             .contains_key(&from)
             .then(|| inputs.get(&to).cloned())

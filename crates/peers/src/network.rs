@@ -1,9 +1,8 @@
-//! The members on other machines: a control connection to each, over which messages go out, and
-//! those that others open to this one.
+//! Control connections to and from the members on other machines.
 //!
-//! A connection carries messages one way, so that two members that reach each other have two. The
-//! network drops messages that it cannot send at once, which Raft tolerates. The [`Roster`]
-//! decides whom to admit, and what a refusal means.
+//! A connection carries messages in one direction, so each pair of connected members has two. The
+//! network drops messages that it cannot send immediately, which Raft tolerates. The [`Roster`]
+//! decides whom to admit and what a rejection means.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -37,44 +36,45 @@ use super::roster::SharedRoster;
 
 /// The version of the peer protocol. Two members use the lower of their versions.
 const PROTOCOL: u32 = 1;
-/// How many messages wait for one member.
+/// The capacity of the outgoing message queue for each member.
 const QUEUE_MAX: usize = 1024;
-/// Bytes that are read at once of a connection to another member.
+/// The size of the read buffer for a connection to another member.
 const READ_AHEAD: usize = 32 << 10;
-/// How long one address may take to answer, and TLS and the greeting after that.
+/// The timeouts for connecting to one address, and for the TLS handshake and greeting that follow.
 const CONNECT_WAIT: Duration = Duration::from_secs(1);
 pub(super) const GREETING_WAIT: Duration = Duration::from_secs(3);
-/// How long a refusal is waited for where a connection was just lost: far less than an election
-/// timeout.
+/// How long to wait for a refused connection when probing a member that was just lost. This is far
+/// less than an election timeout.
 const GONE_WAIT: Duration = Duration::from_millis(50);
 const GONE_TRIES: usize = 10;
 const GONE_RETRY: Duration = Duration::from_millis(10);
-/// How often each side says that it is alive, and how long it may be silent.
+/// How often each side sends a keepalive, and how long it may stay silent.
 const ALIVE_EVERY: Duration = Duration::from_millis(500);
 const SILENCE_MAX: Duration = Duration::from_secs(3);
-/// The longest silence of a machine on a connection without its own keepalive. It is shorter than
-/// the node grace period, so a waiting client gets an error early.
+/// How long a machine may be silent on a connection that has no keepalive of its own. This is
+/// shorter than the node grace period, so a waiting client gets an error early.
 const GONE_AFTER: Duration = Duration::from_secs(10);
 const ASK_AFTER: Duration = Duration::from_secs(4);
 const ASK_EVERY: Duration = Duration::from_secs(2);
-/// How long is waited before a member is tried again.
+/// The minimum and maximum delay before reconnecting to a member.
 const RETRY: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(2));
-/// The wait after a refusal by a separate cluster, which logs each attempt.
+/// The delay after a rejection by a separate cluster. It is long because that cluster logs every
+/// attempt.
 const SEPARATE_RETRY: Duration = Duration::from_mins(1);
-/// How often a member tries the direct path while it uses another.
+/// How often a member retries the direct path while it is using another one.
 const DIRECT_EVERY: Duration = Duration::from_secs(5);
 /// The bytes that the receiver of a control connection sends back: a keepalive, and a request for a
 /// callback.
 const ALIVE: u8 = 0;
 const CALL_BACK: u8 = 1;
-/// How many addresses of a member are taken of one answer.
+/// The maximum number of a member's addresses accepted from one response.
 const HEARD_MAX: usize = 8;
-/// To how many members connections are made ahead.
+/// The maximum number of members to connect to in advance.
 const AHEAD_MAX: usize = 16;
-/// How many connections one other member has to this one at a time: old ones take a while to be
-/// found dead.
+/// The maximum number of concurrent inbound connections per member. It is generous because dead
+/// connections take a while to detect.
 const INBOUND_MAX: usize = 1024;
-/// Why locks are not poisoned.
+/// The `expect` message for locking a mutex.
 pub(super) const UNBROKEN: &str = "nothing panics while it holds the lock";
 
 pub(crate) type Stream = tokio_rustls::client::TlsStream<BufReader<Transport>>;
@@ -84,11 +84,11 @@ pub(crate) type Accepted = tokio_rustls::server::TlsStream<Transport>;
 #[derive(Debug, Deserialize, Serialize)]
 struct Hello {
     protocol: u32,
-    /// The port that it listens at, on the address that it comes from.
+    /// The port that the member listens on, at the address that it connects from.
     port: u16,
 }
 
-/// The answer to a greeting.
+/// The reply to a greeting.
 #[derive(Debug, Deserialize, Serialize)]
 struct HelloReply {
     protocol: u32,
@@ -96,7 +96,7 @@ struct HelloReply {
     welcome: Welcome,
 }
 
-/// How the members on other machines are reached.
+/// The connections to members on other machines.
 #[derive(Debug)]
 pub struct Network {
     this: Weak<Self>,
@@ -104,18 +104,18 @@ pub struct Network {
     pub credentials: Credentials,
     pub roster: Arc<SharedRoster>,
     pub traffic: PeerTraffic,
-    /// The port that this member listens at.
+    /// The port that this member listens on.
     port: u16,
     pub(super) runtime: Handle,
-    /// Where control connections are served: on the brain's own thread, so that a heartbeat wakes
-    /// no other.
+    /// The runtime that serves control connections. It is the control loop's own, so that a
+    /// heartbeat does not wake another thread.
     control: OnceLock<Handle>,
     links: Mutex<BTreeMap<MemberId, Link>>,
     pub(super) paths: Paths,
-    /// The room for each member's connections, so that no worker can lock a voter out. Unknown
+    /// A separate connection limit for each member, so that no worker can lock out a voter. Unknown
     /// peers share one entry.
     inbound: Mutex<BTreeMap<Option<MemberId>, Arc<Semaphore>>>,
-    /// Ends the stream of objects to each worker.
+    /// A guard for each worker's object stream. Dropping it cancels the stream.
     feeds: Mutex<BTreeMap<MemberId, tokio_util::sync::DropGuard>>,
     /// The full member that this worker follows.
     pub(crate) upstream: watch::Sender<Option<MemberId>>,
@@ -125,7 +125,7 @@ pub struct Network {
     pub(super) idle: super::idle::IdleConnections,
 }
 
-/// The way to one member.
+/// The outgoing link to one member.
 #[derive(Clone, Debug)]
 pub(super) struct Link {
     queue: mpsc::Sender<PeerMessage>,
@@ -134,12 +134,12 @@ pub(super) struct Link {
 
 #[derive(Debug, Default)]
 struct LinkState {
-    /// When the last connection ended.
+    /// When the last connection was lost.
     lost: Mutex<Option<tokio::time::Instant>>,
-    /// Why the last attempt failed, while no connection is there.
+    /// Why the last attempt failed. It is cleared on connecting.
     failure: Mutex<Option<String>>,
     up: AtomicBool,
-    /// It may be reached at another address now.
+    /// Triggers an immediate retry, for example when the member may have a new address.
     again: Notify,
 }
 
@@ -157,7 +157,7 @@ impl From<io::Error> for Failure {
 }
 
 impl Network {
-    /// The network of a member with these credentials. It ends with `shutdown`.
+    /// Creates a member's network, which runs until `shutdown` is canceled.
     pub fn new(
         me: MemberId,
         credentials: Credentials,
@@ -186,12 +186,12 @@ impl Network {
         })
     }
 
-    /// Whether this member is a worker.
     pub fn is_worker(&self) -> bool {
         self.credentials.is_worker
     }
 
-    /// The full member that this worker follows. It waits while the worker changes to another.
+    /// Returns the full member that this worker follows, waiting if the worker is switching to
+    /// another.
     pub(crate) async fn upstream(&self) -> Result<MemberId, &'static str> {
         let mut upstream = self.upstream.subscribe();
         let found = timeout(GONE_AFTER, upstream.wait_for(Option::is_some)).await;
@@ -201,7 +201,7 @@ impl Network {
             .ok_or("this worker reaches no member with a majority")
     }
 
-    /// Room for one more connection of a member.
+    /// Reserves a slot for one more inbound connection from a member.
     pub(super) fn admit(&self, member: Option<MemberId>) -> Option<OwnedSemaphorePermit> {
         let mut inbound = self.inbound.lock().expect(UNBROKEN);
         Arc::clone(
@@ -213,12 +213,13 @@ impl Network {
         .ok()
     }
 
-    /// Starts delivering peer messages to the member's brain.
+    /// Starts delivering peer messages to the member's control loop.
     pub fn serve(&self, server: Weak<dyn PeerHandler>) {
         let _ = self.server.set(server);
     }
 
-    /// Ends the previous stream of objects to a worker. Returns the token that ends the new one.
+    /// Cancels a worker's previous object stream, and returns the cancellation token for the new
+    /// one.
     pub fn replace_feed(&self, worker: MemberId) -> CancellationToken {
         let end = CancellationToken::new();
         self.feeds
@@ -228,7 +229,7 @@ impl Network {
         end
     }
 
-    /// Control connections are served there from now on.
+    /// Serves control connections on `runtime` from now on.
     pub fn control_on(&self, runtime: &Handle) {
         let _ = self.control.set(runtime.clone());
     }
@@ -241,8 +242,8 @@ impl Network {
         self.server.get().and_then(Weak::upgrade)
     }
 
-    /// Sends a message without waiting; false when it is lost for certain. Starts a connection if
-    /// there is none.
+    /// Sends a message without waiting, and starts connecting if there is no connection. Returns
+    /// `false` if the message is certainly lost.
     pub(super) fn send(&self, to: MemberId, message: PeerMessage) -> bool {
         let Some(link) = self.link(to) else {
             return false;
@@ -258,7 +259,8 @@ impl Network {
     }
 
     /// Connects to possible voters in advance, so that an election does not wait for a connection.
-    /// No message of Raft goes to a worker, so only such a connection shows whether it answers.
+    /// It also connects to workers: they receive no Raft messages, so nothing else would show
+    /// whether they are reachable.
     pub(super) fn connect_ahead(&self) {
         let workers = self
             .roster
@@ -280,7 +282,8 @@ impl Network {
         }
     }
 
-    /// Whether a member fails to answer. Only members that this one has tried to reach count.
+    /// Returns whether a member is unresponsive. This is `false` for a member that this one has
+    /// never tried to reach.
     pub(super) fn is_silent(&self, member: MemberId) -> bool {
         let links = self.links.lock().expect(UNBROKEN);
         links
@@ -288,7 +291,7 @@ impl Network {
             .is_some_and(|link| !link.state.up.load(Ordering::Acquire))
     }
 
-    /// When the last connection to a member ended.
+    /// Returns when the last connection to a member was lost.
     pub(super) fn lost_at(&self, member: MemberId) -> Option<tokio::time::Instant> {
         *self
             .links
@@ -301,7 +304,7 @@ impl Network {
             .expect(UNBROKEN)
     }
 
-    /// Why the last attempt to reach a member failed, while no connection is there.
+    /// Returns why the last attempt to reach a member failed, if it is still disconnected.
     pub fn failure(&self, member: MemberId) -> Option<String> {
         self.links
             .lock()
@@ -314,12 +317,12 @@ impl Network {
             .clone()
     }
 
-    /// Whether this member keeps a control connection to another, or tries to.
+    /// Returns whether this member has a control connection to another, or is trying to open one.
     pub(super) fn has_link(&self, member: MemberId) -> bool {
         self.links.lock().expect(UNBROKEN).contains_key(&member)
     }
 
-    /// Whether a connection to a member is there.
+    /// Returns whether the connection to a member is up.
     pub fn reaches(&self, member: MemberId) -> bool {
         self.links
             .lock()
@@ -328,8 +331,8 @@ impl Network {
             .is_some_and(|link| link.state.up.load(Ordering::Acquire))
     }
 
-    /// Whether a full member was of another incarnation at its last greeting. A worker's claim does
-    /// not count.
+    /// Returns whether a full member reported a different incarnation in its last greeting. Such a
+    /// claim from a worker is ignored.
     pub(crate) fn is_separate(&self, member: MemberId) -> bool {
         self.roster.read(|roster| roster.is_separate(member))
     }
@@ -339,7 +342,7 @@ impl Network {
         self.linked(true)
     }
 
-    /// The members to which a connection is wanted and not there.
+    /// The members that this one is trying to connect to, so far without success.
     pub(super) fn missing(&self) -> Vec<MemberId> {
         self.linked(false)
     }
@@ -353,10 +356,10 @@ impl Network {
             .collect()
     }
 
-    /// A member may be at these addresses, `HOST:PORT`: they are tried at once.
+    /// Records possible `HOST:PORT` addresses of a member, and tries them immediately.
     ///
-    /// Any host on the local network can announce addresses, so they count only for a missing
-    /// member.
+    /// Any host on the local network can announce addresses, so they are ignored unless the member
+    /// is unreachable.
     pub(super) fn heard(&self, member: MemberId, addresses: impl Iterator<Item = String>) {
         if !self.missing().contains(&member) {
             return;
@@ -378,8 +381,7 @@ impl Network {
         }
     }
 
-    /// Looks which member of the cluster answers at an address that a user names, and connects to
-    /// it.
+    /// Finds out which member is listening at an address that the user gave, and connects to it.
     pub async fn meet(&self, address: &str) -> Result<MemberId, String> {
         let mut why = "the cluster has no other members".to_owned();
         for member in self.roster.others(self.me) {
@@ -391,7 +393,7 @@ impl Network {
                     }
                     return Ok(member);
                 }
-                // The peer is another member, or none of this cluster.
+                // The peer is a different member, or does not belong to this cluster.
                 Err(error) if error.kind() == io::ErrorKind::InvalidData => {
                     why = "no member of this cluster answers there".into();
                 }
@@ -429,7 +431,7 @@ impl Network {
         Some(link)
     }
 
-    /// Connects to a member again and again, until it or this one is gone.
+    /// Keeps reconnecting to a member until it is removed or this member shuts down.
     async fn keep_connected(
         self: Arc<Self>,
         to: MemberId,
@@ -458,7 +460,8 @@ impl Network {
                     state.up.store(false, Ordering::Release);
                     tracing::info!(?to, why = %ended, "the connection to another member is lost");
                     self.tell(Input::Unreachable(to)).await;
-                    // On another path, a refusal may be a firewall's.
+                    // Only a refused direct connection shows that the process is gone. On another
+                    // path, a firewall may be refusing it.
                     if self.paths.to(to) == Path::Direct && self.is_gone(to).await {
                         self.tell(Input::Gone(to)).await;
                     }
@@ -490,7 +493,8 @@ impl Network {
                 Err(Failure::Io(error)) => {
                     tracing::debug!(?to, %error, "another member is not reached");
                     *state.failure.lock().expect(UNBROKEN) = Some(error.to_string());
-                    // A worker may be the only member that both can dial.
+                    // Connect to possible relays, including workers: a worker may be the only
+                    // member that both sides can dial.
                     for relay in self.roster.others(self.me).into_iter().take(AHEAD_MAX) {
                         self.link(relay);
                     }
@@ -509,8 +513,8 @@ impl Network {
         self.roster.change(|roster| roster.forget_welcome(to));
     }
 
-    /// A direct control connection to replace one on another path. It never returns while the path
-    /// is direct.
+    /// Waits for a direct control connection to replace an indirect one. Never completes if the
+    /// path is already direct.
     async fn until_direct(&self, to: MemberId) -> Stream {
         if self.paths.to(to) == Path::Direct {
             return std::future::pending().await;
@@ -549,7 +553,7 @@ impl Network {
         false
     }
 
-    /// A control connection, after the greeting.
+    /// Opens a control connection and exchanges greetings.
     async fn greet(&self, to: MemberId) -> Result<Stream, Failure> {
         self.greet_over(to, self.connect(to, CONTROL).await?).await
     }
@@ -589,21 +593,21 @@ impl Network {
         self.secure(to, Either::Left(stream), protocol).await
     }
 
-    /// Speaks TLS over a stream, and checks that the member is at its other end.
+    /// Performs the TLS handshake on a stream, and verifies that the peer is member `to`.
     pub(super) async fn secure(
         &self,
         to: MemberId,
         stream: Transport,
         protocol: &[u8],
     ) -> io::Result<Stream> {
-        // TLS asks for four KiB at a time.
+        // rustls reads only 4 KiB at a time, so add a larger buffer.
         let stream = BufReader::with_capacity(READ_AHEAD, stream);
         let name = credentials::server_name(to).map_err(io::Error::other)?;
         let connector = TlsConnector::from(self.credentials.client(protocol));
         let stream = timeout(GREETING_WAIT, connector.connect(name, stream))
             .await
             .map_err(|_| late())??;
-        // The member list must confirm the peer, even with a valid certificate.
+        // A valid certificate is not enough. The member list must also confirm the peer's key.
         let verdict = match credentials::peer_of(stream.get_ref().1.peer_certificates()) {
             Some((id, identity)) if id == to => self.roster.verdict(to, &identity),
             _ => Verdict::Unknown,
@@ -618,7 +622,8 @@ impl Network {
         }
     }
 
-    /// A connection that another member opened, its certificate verified by the peers' authority.
+    /// Serves a connection from another member, whose certificate has been verified against the
+    /// peer CA.
     pub async fn accept(self: Arc<Self>, mut stream: Accepted, from: SocketAddr) {
         let connection = stream.get_ref().1;
         let Some((id, identity)) = credentials::peer_of(connection.peer_certificates()) else {
@@ -651,6 +656,7 @@ impl Network {
         else {
             return;
         };
+        // Reply even to a rejected peer, so that it learns why it was rejected.
         let reply = HelloReply {
             protocol: PROTOCOL.min(hello.protocol),
             welcome: self.roster.read(|roster| roster.welcome(verdict)),
@@ -666,9 +672,11 @@ impl Network {
             let _ = stream.shutdown().await;
             return;
         }
+        // Only a direct connection reveals the member's own address.
         if matches!(stream.get_ref().0, Either::Left(_)) {
             self.roster.saw(id, SocketAddr::new(from.ip(), hello.port));
         }
+        // The member is evidently up, so retry the outgoing link now instead of after the backoff.
         if let Some(link) = self.links.lock().expect(UNBROKEN).get(&id) {
             link.state.again.notify_one();
         }
@@ -683,11 +691,11 @@ impl Network {
                 () = hearing.shutdown.cancelled() => {}
             }
         });
-        // Any result just ends the connection.
+        // The connection is over either way, so the result does not matter.
         let _ = heard.await;
     }
 
-    /// Passes a peer's messages to the brain.
+    /// Passes a peer's messages to the control loop, and sends keepalives back.
     async fn hear(&self, from: MemberId, identity: &str, mut stream: Accepted) -> io::Result<()> {
         let mut callbacks = mpsc::channel(1).1;
         if let Either::Left(socket) = stream.get_mut().0 {
@@ -712,7 +720,7 @@ impl Network {
         };
         let messages = async {
             let received = self.traffic.received(from);
-            // A worker sends only keepalives.
+            // A worker sends only keepalives, which are empty frames.
             let is_in_group = self.roster.is_full(from)
                 || self.roster.verdict(from, identity) == Verdict::Leaving;
             let bytes_max = if is_in_group {
@@ -732,6 +740,7 @@ impl Network {
                     tracing::warn!(member = from.0, %damage, "a message of another member cannot be read");
                     io::Error::new(io::ErrorKind::InvalidData, damage.to_string())
                 })?;
+                // Check every message, because the peer's role can change while it is connected.
                 if self.roster.verdict(from, identity).may_send(&message) {
                     self.tell(Input::Peer(from, message)).await;
                 }
@@ -753,7 +762,7 @@ fn no_member() -> io::Error {
     )
 }
 
-/// The same connection, for the runtime that this is called on.
+/// Duplicates a socket and registers it with the current runtime.
 fn on_this_runtime(stream: &TcpStream) -> io::Result<TcpStream> {
     TcpStream::from_std(SockRef::from(stream).try_clone()?.into())
 }
@@ -766,7 +775,7 @@ fn end_when_gone(stream: &TcpStream) {
             .with_time(ASK_AFTER)
             .with_interval(ASK_EVERY),
     );
-    // Covers unacknowledged data, and on Linux also unanswered keepalive probes.
+    // This covers unacknowledged data, and on Linux also unanswered keepalive probes.
     #[cfg(target_os = "linux")]
     let _ = socket.set_tcp_user_timeout(Some(GONE_AFTER));
 }
@@ -821,9 +830,11 @@ async fn send_all(
         let bytes = match timeout(ALIVE_EVERY, messages.recv()).await {
             Ok(Some(message)) => encode(&message),
             Ok(None) => return Ok(()),
+            // There was nothing to send, so send an empty frame as a keepalive.
             Err(_) => Vec::new(),
         };
         frame::write(&mut writer, &bytes).await?;
+        // Batch whatever else is queued into the same flush.
         while let Ok(message) = messages.try_recv() {
             frame::write(&mut writer, &encode(&message)).await?;
         }

@@ -1,8 +1,8 @@
-//! The paths to a member. A member behind a firewall or NAT accepts no connections, so it opens
-//! them on request.
+//! The paths by which a member can be reached. A member behind a firewall or NAT cannot accept
+//! connections, so it opens them on request.
 //!
-//! Each path only gives a stream of bytes. The two members speak their own TLS over it, so a relay
-//! reads nothing.
+//! A path only provides a byte stream. The two members run their own TLS session over it, so a
+//! relay cannot read the traffic.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -26,32 +26,32 @@ use super::credentials::{CONTROL, PATH};
 use super::frame;
 use super::network::{Accepted, GREETING_WAIT, Network, Stream, UNBROKEN, late};
 
-/// How long an address of a member is tried alone before the next one is tried beside it (RFC 8305,
-/// section 8).
+/// How long one of a member's addresses is tried alone before the next is tried in parallel (RFC
+/// 8305, section 8).
 const HEAD_START: Duration = Duration::from_millis(250);
-/// How long a member may take to call back. A relay's answer takes that time too, within
-/// [`GREETING_WAIT`].
+/// How long a member may take to call back. A relay waits this long before it replies, so this must
+/// fit within [`GREETING_WAIT`].
 const CALLBACK_WAIT: Duration = Duration::from_secs(2);
-/// The most connections that wait for callbacks of one member.
+/// The maximum number of connections waiting for callbacks from one member.
 const CALLBACKS_MAX: usize = 1024;
-/// How many relays one attempt tries. The next attempt takes others.
+/// How many relays one attempt tries. The next attempt rotates to others.
 const RELAYS_MAX: usize = 3;
-/// The bytes that wait in each direction between a connection and the one that carries it.
+/// The buffer size, per direction, between a connection and the one that carries it.
 const BUFFER_BYTES: usize = 64 << 10;
 
-/// The bytes below a connection's TLS: a socket, or the contents of a callback or of a connection
-/// to a relay.
+/// The byte stream beneath a connection's TLS: either a socket, or a stream nested in a callback or
+/// relay connection.
 pub type Transport = Either<TcpStream, DuplexStream>;
 
 /// How this member reaches another.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Path {
-    /// It dials the other's address.
+    /// This member dials the peer's address.
     #[default]
     Direct,
-    /// It asks over the other's control connection, and the other dials.
+    /// This member asks the peer to dial back, using the peer's control connection.
     Callback,
-    /// A third member asks for that callback, and copies the bytes.
+    /// A third member requests the callback and copies the bytes in both directions.
     Relay(MemberId),
 }
 
@@ -62,7 +62,7 @@ enum Purpose {
     RelayTo(MemberId),
 }
 
-/// What a member knows of its paths.
+/// A member's knowledge of the paths to its peers.
 #[derive(Debug, Default)]
 pub(super) struct Paths {
     /// The last working path, for each member that is not reached directly.
@@ -71,11 +71,11 @@ pub(super) struct Paths {
     next_relay: AtomicUsize,
 }
 
-/// A member that has dialled this one's address, and so can do that again.
+/// A member that has dialed this one directly, and can therefore call back.
 #[derive(Debug)]
 struct Caller {
     requests: mpsc::Sender<()>,
-    /// All callbacks are alike, so each serves the oldest request.
+    /// Callbacks are interchangeable, so each one serves the oldest request.
     waiting: VecDeque<oneshot::Sender<DuplexStream>>,
 }
 
@@ -105,8 +105,8 @@ impl Paths {
         }
     }
 
-    /// Registers a member's direct control connection, and returns the requests for callbacks that
-    /// it must carry.
+    /// Registers a member's direct control connection, and returns the callback requests that the
+    /// connection must carry.
     pub(super) fn add_caller(&self, member: MemberId) -> mpsc::Receiver<()> {
         let (requests, receiver) = mpsc::channel(CALLBACKS_MAX);
         let mut callers = self.callers.lock().expect(UNBROKEN);
@@ -149,7 +149,7 @@ impl Paths {
             .map_err(|_| absent())
     }
 
-    /// Gives a callback to the oldest request that still waits, or drops it.
+    /// Hands a callback to the oldest request that is still waiting, or drops it if there is none.
     fn deliver(&self, from: MemberId, mut stream: DuplexStream) {
         let mut callers = self.callers.lock().expect(UNBROKEN);
         while let Some(waiting) = callers
@@ -165,17 +165,18 @@ impl Paths {
 }
 
 impl Network {
-    /// A connection to a member, on the first path that works. The error is that of the direct
-    /// path, and names each address.
+    /// Connects to a member over the first path that works. On failure, returns the direct path's
+    /// error, which lists each address.
     pub async fn connect(&self, to: MemberId, protocol: &[u8]) -> io::Result<Stream> {
         let last = self.paths.to(to);
-        // The control connection searches for all, so that a client soon learns that a machine is
-        // gone.
+        // Only the control connection searches for a path. Other connections reuse its result, so a
+        // client learns quickly that a machine is gone.
         if protocol != CONTROL && self.has_link(to) {
             return self.connect_by(last, to, protocol).await;
         }
         let mut paths = vec![Path::Direct, Path::Callback];
         paths.extend(self.relays(to));
+        // Try the path that worked last time first.
         paths.retain(|path| *path != last);
         paths.insert(0, last);
         let mut failure = late();
@@ -196,7 +197,7 @@ impl Network {
         Err(failure)
     }
 
-    /// The next few members that this one reaches without a relay.
+    /// Returns the next few relay candidates: members that this one reaches without a relay.
     fn relays(&self, to: MemberId) -> impl Iterator<Item = Path> + use<> {
         let mut relays = self.reached();
         relays.retain(|relay| *relay != to && !matches!(self.paths.to(*relay), Path::Relay(_)));
@@ -245,7 +246,7 @@ impl Network {
         }
     }
 
-    /// A connection to a member, by the first address that answers with its certificate.
+    /// Connects to the first of a member's addresses that presents its certificate.
     pub(super) async fn connect_directly(
         &self,
         to: MemberId,
@@ -268,8 +269,8 @@ impl Network {
                 Some((address, connected)) = tried.next() => match connected {
                     Ok(stream) => {
                         if addresses.first() != Some(address) {
-                            // The next connection begins with the address that has shown the
-                            // certificate.
+                            // Remember the address that worked, so that the next connection tries
+                            // it first.
                             self.roster.heard(to, address.clone());
                         }
                         return Ok(stream);
@@ -291,7 +292,7 @@ impl Network {
             .filter_map(|member| Some((member, self.roster.addresses(member).into_iter().next()?)))
     }
 
-    /// The bytes within a connection, as a stream of their own.
+    /// Exposes the payload of a carrier connection as a stream of its own.
     fn contents(&self, carrier: Stream) -> DuplexStream {
         let (near, far) = duplex(BUFFER_BYTES);
         coracle_network::task::spawn(
@@ -302,7 +303,8 @@ impl Network {
         near
     }
 
-    /// Dials a member that has asked for it, and serves the connection that it then opens within.
+    /// Dials a member that requested a callback, and serves the connection that it opens inside the
+    /// callback.
     pub(super) async fn call_back(self: Arc<Self>, to: MemberId) -> io::Result<()> {
         let permit = self
             .admit(Some(to))
@@ -321,13 +323,13 @@ impl Network {
         let stream = timeout(GREETING_WAIT, greeted)
             .await
             .map_err(|_| late())??;
-        // The connection counts for the member within, which may be another than the relay.
+        // The inner connection is charged to its own member, which may differ from the relay.
         drop(permit);
         Arc::clone(&self).accept(stream, from).await;
         Ok(())
     }
 
-    /// Serves a member's callback, or its request for a relay, until the connection within ends.
+    /// Serves a member's callback or relay request until the inner connection closes.
     pub(super) async fn serve_path(&self, from: MemberId, mut carrier: Accepted) -> io::Result<()> {
         let other = match timeout(GREETING_WAIT, frame::greeting(&mut carrier))
             .await

@@ -7,12 +7,12 @@ use std::path::Path;
 
 use coracle_api::Status;
 
-/// The most addresses that a member publishes.
+/// The maximum number of addresses that a member publishes.
 const ADDRESSES_MAX: usize = 8;
 /// An unassigned address (RFC 5737). The route to it reveals the machine's own source address.
 const NOBODY: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), 9);
 
-/// Refuses addresses of another machine that [`told_of`] cannot have made.
+/// Rejects addresses from another machine that [`told_of`] could not have produced.
 pub fn check_addresses(addresses: &[String]) -> Result<(), Status> {
     let is_plain = |text: &String| {
         text.parse::<SocketAddr>()
@@ -51,8 +51,8 @@ fn names(addresses: &[IpAddr], listening: SocketAddr, service: IpAddr) -> Vec<Ip
     names
 }
 
-/// The names in the API server's certificate by which people reach a member: its own, its
-/// machine's, and the administrator's.
+/// Returns the additional names for the API server's certificate: the member's name, its machine's
+/// host name, and the names that the administrator configured.
 pub fn further_names(member: &str, given: &[String]) -> Vec<rcgen::SanType> {
     let host = coracle_os::machine::names().host;
     // Routers and Tailscale resolve a host name without its domain.
@@ -60,14 +60,14 @@ pub fn further_names(member: &str, given: &[String]) -> Vec<rcgen::SanType> {
     let names = [member, host.as_str(), short]
         .into_iter()
         .chain(given.iter().map(String::as_str));
-    // The start has refused a malformed name of the administrator. A host name may be any text, and
-    // is then left out.
+    // Startup has already rejected malformed configured names. The host name can be any string, so
+    // it is skipped if it is invalid.
     names
         .filter_map(coracle_credentials::tls::alternative_name)
         .collect()
 }
 
-/// The addresses that others reach a listening socket by, the likeliest first.
+/// Returns the addresses at which others can reach a listening socket, most likely first.
 fn addresses(listening: IpAddr) -> Vec<IpAddr> {
     if !listening.is_unspecified() {
         return vec![listening];
@@ -75,8 +75,8 @@ fn addresses(listening: IpAddr) -> Vec<IpAddr> {
     let mut interfaces = if_addrs::get_if_addrs().unwrap_or_default();
     interfaces.retain(|interface| !is_for_containers(&interface.name));
     let first = outgoing();
-    // A bridge that leads outside has the address that packets leave from. Any other one joins
-    // containers or virtual machines of this machine.
+    // A bridge that leads outside holds the default source address. Any other bridge only connects
+    // this machine's containers or virtual machines.
     let leads_outside = |interface: &if_addrs::Interface| {
         Some(interface.ip()) == first || !is_bridge(&interface.name)
     };
@@ -94,7 +94,7 @@ fn addresses(listening: IpAddr) -> Vec<IpAddr> {
     };
     let mut addresses = of(outside);
     if addresses.is_empty() {
-        // The machine has bridges alone, and no way to elsewhere.
+        // The machine has only internal bridges and no route to the outside.
         addresses = of(inside);
     }
     addresses.sort_unstable();
@@ -105,8 +105,8 @@ fn addresses(listening: IpAddr) -> Vec<IpAddr> {
     addresses
 }
 
-/// Whether Docker Engine made an interface, for Coracle or for other users. No other machine
-/// reaches its address, which goes with the containers.
+/// Returns whether Docker Engine created an interface, for Coracle or for anyone else. Its address
+/// is unreachable from other machines, and disappears with the containers.
 fn is_for_containers(interface: &str) -> bool {
     let has_id = |prefix, digits| {
         interface
@@ -116,7 +116,7 @@ fn is_for_containers(interface: &str) -> bool {
     interface.starts_with("docker") || has_id("coracle", 8) || has_id("br-", 12)
 }
 
-/// Whether an interface is a bridge. Linux reports that, and on macOS the name shows it.
+/// Returns whether an interface is a bridge. Linux reports this in sysfs, and macOS in the name.
 fn is_bridge(interface: &str) -> bool {
     interface.starts_with("bridge")
         || Path::new("/sys/class/net")
@@ -133,14 +133,15 @@ fn is_reachable(address: &IpAddr) -> bool {
     !address.is_loopback() && !link_local
 }
 
-/// The address that packets to elsewhere come from. Nothing is sent.
+/// Returns the source address of outgoing packets. Connecting a UDP socket only selects a route, so
+/// nothing is sent.
 fn outgoing() -> Option<IpAddr> {
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).ok()?;
     socket.connect(NOBODY).ok()?;
     socket.local_addr().ok().map(|address| address.ip())
 }
 
-/// The address that clients on this machine reach a listening socket by.
+/// Returns the address at which clients on this machine can reach a listening socket.
 pub fn advertised(address: SocketAddr) -> SocketAddr {
     if address.ip().is_unspecified() {
         SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), address.port())

@@ -12,10 +12,10 @@ use serde_json::Value;
 use crate::Peers;
 use crate::transfer::{self, Chunks, Remote};
 
-/// The largest refusal of such a request.
+/// The maximum size of an error response to a transfer request.
 const REFUSAL_BYTES_MAX: usize = 64 << 10;
-/// How long a member that is still heard may send nothing of an image or a volume. Docker prepares
-/// a whole archive first.
+/// How long a responsive member may stall an image or volume transfer. It is long because Docker
+/// prepares the whole archive before sending anything.
 const TRANSFER_STALL: Duration = Duration::from_mins(10);
 
 impl Remote for Peers {
@@ -77,8 +77,8 @@ impl Remote for Peers {
     }
 }
 
-/// Waits for a step of a transfer. A machine that sleeps closes no connection, so only its silence
-/// shows the failure.
+/// Waits for one step of a transfer, failing if the peer goes silent. A sleeping machine does not
+/// close its connections, so silence is the only sign of failure.
 async fn while_heard<T>(
     peers: &Peers,
     node: &str,

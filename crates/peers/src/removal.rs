@@ -1,4 +1,4 @@
-//! The deletion of a removed member's Node and pods, which the removal's write has marked.
+//! Deletes a removed member's Node and pods, after the removal has marked them for deletion.
 
 use std::sync::Arc;
 use std::time::Duration;

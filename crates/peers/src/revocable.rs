@@ -13,17 +13,17 @@ use super::roster::SharedRoster;
 
 type Removal = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// The connection.
+/// A stream that fails once its member is removed.
 pub(super) struct Revocable<S> {
     stream: S,
-    /// The member's removal; once for each direction, because two tasks may wait for it.
+    /// Completes when the member is removed. Each direction has its own future, because two
+    /// different tasks may be waiting.
     while_reading: Removal,
     while_writing: Removal,
     removed: bool,
 }
 
 impl<S> Revocable<S> {
-    /// A connection to or from a member.
     pub(super) fn new(stream: S, member: MemberId, roster: &Arc<SharedRoster>) -> Self {
         let removal = || -> Removal {
             let roster = Arc::clone(roster);
@@ -42,6 +42,8 @@ impl<S> Revocable<S> {
         removal: fn(&mut Self) -> &mut Removal,
         cx: &mut Context<'_>,
     ) -> io::Result<()> {
+        // Polling registers the waker, so a blocked read or write wakes up on removal. The flag
+        // avoids polling a completed future again.
         if !self.removed && removal(self).as_mut().poll(cx).is_ready() {
             self.removed = true;
         }

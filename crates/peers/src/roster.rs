@@ -11,11 +11,11 @@ use coracle_engine::{MemberRecord, Wants};
 use coracle_raft::MemberId;
 use tokio::sync::watch;
 
-/// How many addresses of a member are remembered beside those that the list has.
+/// How many addresses are remembered per member, in addition to those in the member list.
 const HINTS_MAX: usize = 8;
-/// The longest address of a hint: an IPv6 address with its port, or a short name.
+/// The maximum length of a hint. It fits an IPv6 address or a short name, with a port.
 const HINT_BYTES_MAX: usize = 300;
-/// Why locks are not poisoned.
+/// The `expect` message for acquiring a lock.
 const UNBROKEN: &str = "nothing panics while it holds the lock";
 
 /// A [`Roster`] whose changes tasks can wait for, with the address hints of its members.
@@ -23,7 +23,7 @@ const UNBROKEN: &str = "nothing panics while it holds the lock";
 pub struct SharedRoster {
     roster: RwLock<Roster>,
     hints: RwLock<BTreeMap<MemberId, Vec<String>>>,
-    /// Tells of every change of the list and of the group.
+    /// Signals every change to the member list or the Raft group.
     changed: watch::Sender<()>,
 }
 
@@ -43,7 +43,8 @@ impl SharedRoster {
     /// Drops the hints of the members that the cluster has pruned from its list.
     pub(crate) fn forget_pruned_hints(&self) {
         let known: Vec<MemberId> = self.read(|roster| roster.records().map(|it| it.id).collect());
-        // A member with a higher id may have joined after this member's list.
+        // Keep higher IDs, which may belong to members that joined after this copy of the list was
+        // made.
         let is_newer = |id: &MemberId| known.last().is_none_or(|highest| id > highest);
         self.hints
             .write()
@@ -63,6 +64,7 @@ impl SharedRoster {
 
     /// Waits until the roster meets a condition.
     pub(crate) async fn until(&self, holds: impl Fn(&Roster) -> bool) {
+        // Subscribe before checking, so that no change is missed in between.
         let mut changed = self.changed.subscribe();
         // The sender lives as long as `self`.
         while !self.read(&holds) && changed.changed().await.is_ok() {}
@@ -83,12 +85,12 @@ impl SharedRoster {
         self.read(|roster| roster.is_removed(id))
     }
 
-    /// A member was seen at an address.
+    /// Records that a member was seen at an address.
     pub(crate) fn saw(&self, id: MemberId, address: SocketAddr) {
         self.heard(id, address.to_string());
     }
 
-    /// A member may be at an address, `HOST:PORT`.
+    /// Records a possible `HOST:PORT` address of a member, to be tried first.
     pub fn heard(&self, id: MemberId, address: String) {
         if address.len() > HINT_BYTES_MAX {
             return;
@@ -100,7 +102,7 @@ impl SharedRoster {
         of_member.truncate(HINTS_MAX);
     }
 
-    /// Where a member may be reached, the likeliest first.
+    /// Returns the addresses at which a member may be reachable, most likely first.
     pub fn addresses(&self, id: MemberId) -> Vec<String> {
         let mut addresses = self
             .hints
@@ -118,7 +120,7 @@ impl SharedRoster {
         addresses
     }
 
-    /// The list, as far as this member knows it.
+    /// Returns this member's copy of the member list.
     pub fn records(&self) -> Vec<MemberRecord> {
         self.read(|roster| roster.records().cloned().collect())
     }
@@ -128,7 +130,7 @@ impl SharedRoster {
         self.read(|roster| roster.name(id))
     }
 
-    /// The name of a member's machine, and the port that the member was last known to listen at.
+    /// Returns the name of a member's machine and its last known port.
     pub fn named(&self, id: MemberId) -> Option<(MemberId, String, u16)> {
         let port = self
             .addresses(id)
@@ -146,7 +148,7 @@ impl SharedRoster {
         })
     }
 
-    /// All others that are in the cluster.
+    /// Returns all other members that have not been removed.
     pub(crate) fn others(&self, me: MemberId) -> Vec<MemberId> {
         let other = |record: &&MemberRecord| record.id != me && record.wants != Wants::Removed;
         self.read(|roster| roster.records().filter(other).map(|it| it.id).collect())

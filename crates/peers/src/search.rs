@@ -1,9 +1,9 @@
 //! The search for unreachable members. Laptops move, and a move may change every address.
 //!
-//! While a connection to a member is missing, this member asks in three ways. It uses multicast DNS
-//! on the local network (RFC 6762, RFC 6763), the machine's resolver, and the members that it
-//! reaches. Every address that comes back is a hint: a connection counts only when the other side
-//! shows the certificate of the missing member.
+//! While a member is unreachable, this member searches in three ways: multicast DNS on the local
+//! network (RFC 6762, RFC 6763), the machine's resolver, and the members that it can still reach.
+//! Every address found is only a hint. A connection counts only if the peer presents the missing
+//! member's certificate.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -16,18 +16,20 @@ use super::Network;
 #[cfg(feature = "daemon")]
 mod multicast;
 
-/// How often a member looks whether it misses another one.
+/// How often a member checks whether any peer is unreachable.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// How many looks in a row find a member missing before the search begins: a restart takes less.
+/// How many consecutive checks must find a member missing before the search starts. A restart takes
+/// less time than this.
 const LOOKS: u32 = 3;
-/// How often other members are asked, and the resolver.
+/// How often the other members and the resolver are queried.
 const ASK_EVERY: Duration = Duration::from_secs(5);
 /// How many members are asked at a time.
 const ASKED_MAX: usize = 3;
 
-/// Searches for missing members until this member stops. `listening` is the address that this
-/// member listens at: a member that listens on loopback is not announced. `named` is the address of
-/// any member, `HOST:PORT`, where a user names one.
+/// Searches for missing members until this member stops.
+///
+/// `listening` is this member's listen address. A member that listens on loopback is not announced.
+/// `named` is the `HOST:PORT` address of any member, if the user gave one.
 pub async fn search(
     network: Arc<Network>,
     cluster: String,
@@ -53,7 +55,7 @@ pub async fn search(
     }
 }
 
-/// Waits until a member is missing for longer than a restart takes.
+/// Waits until a member has been missing for longer than a restart takes.
 async fn until_missing(network: &Network) {
     let mut looks = 0;
     while looks < LOOKS {
@@ -66,7 +68,8 @@ async fn until_missing(network: &Network) {
     }
 }
 
-/// Networks whose router knows machines by name need no multicast.
+/// Looks up missing members by host name. This works without multicast if the network's router
+/// resolves machine names.
 async fn by_name(network: &Network) {
     loop {
         until_missing(network).await;
@@ -75,7 +78,8 @@ async fn by_name(network: &Network) {
             .into_iter()
             .filter_map(|member| network.roster.named(member))
         {
-            // The resolver has its own limit on time. One lookup at a time keeps its threads few.
+            // The resolver has its own timeout. Doing one lookup at a time limits the number of
+            // blocked threads.
             if let Ok(found) = tokio::net::lookup_host((name.as_str(), port)).await {
                 network.heard(member, found.map(|address| address.to_string()));
             }

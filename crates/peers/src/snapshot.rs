@@ -1,5 +1,5 @@
-//! Snapshots in transfer. The receiver stores checksummed pieces as they arrive, so a broken
-//! connection costs one piece.
+//! Snapshots in transit. The receiver stores checksummed chunks as they arrive, so a broken
+//! connection loses at most one chunk.
 //!
 //! The member uses a snapshot only when it is complete and matches its sender's description.
 
@@ -12,20 +12,20 @@ use coracle_disk::DataDirectory;
 use coracle_raft::{MemberId, SnapshotMark};
 use serde::{Deserialize, Serialize};
 
-/// The folder of incomplete snapshots.
+/// The directory for incomplete snapshots.
 const FOLDER: &str = "incoming";
-/// How large a piece is.
+/// The size of a chunk.
 pub const PIECE_BYTES: usize = 4 << 20;
-/// The largest state that is taken: memory holds it twice while it is read.
+/// The maximum snapshot size. Reading a snapshot keeps two copies in memory.
 const STATE_BYTES_MAX: u64 = 4 << 30;
 
-/// Which state.
+/// Identifies a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 pub struct StateId {
     pub mark: SnapshotMark,
-    /// How many bytes it has.
+    /// The snapshot's size in bytes.
     pub(crate) total: u64,
-    /// The SHA-256 of them, in hexadecimal.
+    /// The snapshot's hex-encoded SHA-256.
     pub(crate) digest: String,
 }
 
@@ -38,7 +38,8 @@ impl StateId {
         }
     }
 
-    /// Whether the id is plausible.
+    /// Returns whether the ID is well formed. It comes from a peer, and its digest becomes part of
+    /// a path.
     pub fn is_sound(&self) -> bool {
         let hexadecimal = |byte: u8| byte.is_ascii_hexdigit();
         self.total <= STATE_BYTES_MAX
@@ -61,7 +62,7 @@ impl StateId {
 #[derive(Debug)]
 pub struct Incoming {
     directory: DataDirectory,
-    /// Serializes writes, so a hanging disk holds only one piece and one thread.
+    /// Serializes writes, so that a hung disk ties up only one chunk and one thread.
     writing: Mutex<()>,
 }
 
@@ -74,7 +75,7 @@ impl Incoming {
         }
     }
 
-    /// How many bytes of a state are here.
+    /// Returns how many bytes of a snapshot have been received.
     pub(super) fn have(&self, from: MemberId, state: &StateId) -> io::Result<u64> {
         Ok(self
             .pieces(from, state)?
@@ -83,8 +84,8 @@ impl Incoming {
             .sum())
     }
 
-    /// Stores the next piece and returns the bytes received so far. Discards the pieces of other
-    /// snapshots.
+    /// Stores the next chunk and returns the number of bytes received so far. Discards the chunks
+    /// of other snapshots.
     pub fn add(
         &self,
         from: MemberId,
@@ -99,6 +100,8 @@ impl Incoming {
             ));
         };
         let have = self.have(from, state)?;
+        // Ignore a chunk that does not continue the snapshot. The result tells the sender where to
+        // resume.
         if offset != have || piece.is_empty() || have + piece.len() as u64 > state.total {
             return Ok(have);
         }
@@ -106,6 +109,7 @@ impl Incoming {
             self.clear()?;
         }
         let after = have + piece.len() as u64;
+        // The offsets are zero-padded so that the file names sort in order.
         self.directory.write(
             &format!("{}/{have:020}-{after:020}", state.folder(from)),
             piece,
@@ -113,8 +117,8 @@ impl Incoming {
         Ok(after)
     }
 
-    /// The whole snapshot, or an error if a piece is unreadable or the result differs from its
-    /// description. Always deletes the pieces, so a retry starts with the first.
+    /// Assembles the snapshot. Fails if a chunk is unreadable or the result does not match `state`.
+    /// The chunks are deleted either way, so a retry starts from the beginning.
     pub fn finish(&self, from: MemberId, state: &StateId) -> io::Result<Bytes> {
         let pieces = self.pieces(from, state)?;
         let read = pieces.iter().map(|(piece, _)| {
@@ -140,7 +144,7 @@ impl Incoming {
         }
     }
 
-    /// The names and lengths of the pieces that follow each other from the first byte on.
+    /// Returns the names and lengths of the chunks that are contiguous from the first byte.
     fn pieces(&self, from: MemberId, state: &StateId) -> io::Result<Vec<(String, u64)>> {
         let entries = match fs::read_dir(self.directory.path().join(state.folder(from))) {
             Ok(entries) => entries,

@@ -16,7 +16,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio_util::io::{StreamReader, SyncIoBridge};
 
-/// The size of the chunks that a thread writes, and how many may wait for their reader.
+/// The size of the chunks that a thread writes, and how many can be queued for the reader.
 const CHUNK_BYTES: usize = 256 << 10;
 pub const CHUNKS_MAX: usize = 4;
 
@@ -25,14 +25,14 @@ pub type Chunks = BoxStream<'static, io::Result<Bytes>>;
 
 /// The members on other machines.
 pub trait Remote: fmt::Debug + Send + Sync {
-    /// Whether a node belongs to one of them.
+    /// Returns whether a node belongs to a remote member.
     fn has(&self, node: &str) -> bool;
 
-    /// Whether that member does not answer at the moment.
+    /// Returns whether the node's member is currently unresponsive.
     fn is_away(&self, node: &str) -> bool;
 
-    /// Has the member of a node answer a request with a path and a query. The error is the reason
-    /// of a failure.
+    /// Sends a request, given as method, path with query, and body, to the node's member. The error
+    /// is a message that explains the failure.
     fn ask(
         self: Arc<Self>,
         node: String,
@@ -40,18 +40,17 @@ pub trait Remote: fmt::Debug + Send + Sync {
     ) -> BoxFuture<'static, Result<Chunks, String>>;
 }
 
-/// A member's state, and its way to the others.
+/// A member's replica and its connection to the other members.
 #[derive(Clone, Debug)]
 pub struct Link {
-    /// The name of its node.
+    /// The name of the member's node.
     pub node: String,
     pub replica: Arc<Replica>,
     pub remote: Arc<dyn Remote>,
 }
 
 impl Link {
-    /// Sends a request to the member of a node on another machine. The parameters name that node
-    /// too.
+    /// Sends a request to the member that runs a remote node. `parameters` must name the same node.
     pub fn ask<O: Operation>(
         &self,
         node: &str,
@@ -69,7 +68,7 @@ impl Link {
     }
 }
 
-/// The chunks that a task sends, and then the task's failure if it has one.
+/// Streams the chunks that a task sends, followed by the task's error if it fails.
 pub fn sent_by(task: JoinHandle<io::Result<()>>, mut chunks: mpsc::Receiver<Bytes>) -> Chunks {
     let failure = task.map(|ended| {
         ended
@@ -83,7 +82,7 @@ pub fn sent_by(task: JoinHandle<io::Result<()>>, mut chunks: mpsc::Receiver<Byte
         .boxed()
 }
 
-/// The bytes that a function writes on a thread of its own. Its writes fail once the stream is
+/// Streams the bytes that `write` produces on a blocking thread. Its writes fail once the stream is
 /// dropped.
 pub fn written_by(write: impl FnOnce(&mut dyn Write) -> io::Result<()> + Send + 'static) -> Chunks {
     struct Sending(mpsc::Sender<Bytes>);
@@ -108,12 +107,12 @@ pub fn written_by(write: impl FnOnce(&mut dyn Write) -> io::Result<()> + Send + 
     sent_by(task, chunks)
 }
 
-/// A stream for a function that [`blocking`] runs.
+/// Adapts a stream to a blocking reader, for use inside [`blocking`].
 pub fn reader(chunks: Chunks) -> impl Read + Send {
     SyncIoBridge::new(StreamReader::new(chunks))
 }
 
-/// A whole stream of at most `limit` bytes.
+/// Collects a stream of at most `limit` bytes.
 pub async fn whole(mut chunks: Chunks, limit: usize) -> Result<Vec<u8>, String> {
     let mut bytes = Vec::new();
     while let Some(chunk) = chunks.next().await {
@@ -126,7 +125,7 @@ pub async fn whole(mut chunks: Chunks, limit: usize) -> Result<Vec<u8>, String> 
     Ok(bytes)
 }
 
-/// Runs disk work on a thread of its own.
+/// Runs disk I/O on a blocking thread.
 pub async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {

@@ -1,6 +1,8 @@
-//! A connection to a pod of another member. Bytes to the pod are raw, and bytes from it are
-//! length-prefixed pieces. The framing distinguishes three endings: the pod closed, its service
-//! ended before it began the request, or the machine is gone.
+//! A connection to a pod on another member.
+//!
+//! Bytes to the pod are raw, and bytes from it are length-prefixed frames. The framing
+//! distinguishes three outcomes: the pod closed the connection, its service stopped before starting
+//! on the request, or the machine is gone.
 
 use std::io;
 use std::pin::Pin;
@@ -13,7 +15,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, Re
 use tokio::time::timeout;
 use tokio_util::compat::FuturesAsyncReadCompatExt as _;
 
-/// The sizes of a length prefix and of the longest piece. Together they fill four TLS records.
+/// The sizes of a length prefix and of the longest frame. Together they fill four TLS records.
 const HEAD: usize = 4;
 const PIECE_MAX: usize = (64 << 10) - HEAD;
 /// The initial read size.
@@ -21,15 +23,17 @@ const FIRST: usize = 8 << 10;
 /// Markers in place of a length: the pod has closed its side, or the stream ends with [`Drained`].
 const ENDED: u32 = 0;
 const DRAINED: u32 = u32::MAX;
-/// How long to keep reading for an ended service, so that a reset does not destroy the end marker.
+/// How long to keep reading after a service has stopped, so that a TCP reset does not destroy the
+/// end marker.
 const LINGER: Duration = Duration::from_secs(10);
 
-/// Carries a connection on the pod's side, until both ways have ended.
+/// Runs the pod's side of a tunnel until both directions have closed.
 pub async fn carry(peer: impl AsyncRead + AsyncWrite, pod: ByteStream) -> io::Result<()> {
     let (mut from_peer, mut to_peer) = tokio::io::split(peer);
     let (mut from_pod, mut to_pod) = tokio::io::split(pod.compat());
     let mut inward = std::pin::pin!(async {
-        // A pod that is gone says so the other way.
+        // If the pod is gone, the outward direction reports it. Here, just discard the remaining
+        // input.
         if one_way(&mut from_peer, &mut to_pod).await.is_ok() {
             return Ok(());
         }
@@ -81,7 +85,7 @@ pub(super) struct Tunnel<S> {
 enum Step {
     /// A length prefix, with the number of bytes read so far.
     Head(usize),
-    /// A piece, with its remaining bytes.
+    /// A frame's payload, with the number of bytes remaining.
     Piece(usize),
     Ended,
     Drained,
@@ -119,6 +123,7 @@ impl<S: AsyncRead + Unpin> futures_io::AsyncRead for Tunnel<S> {
             }
             ready!(Pin::new(&mut this.stream).poll_read(cx, &mut buffer))?;
             let count = buffer.filled().len();
+            // A clean close always sends a marker, so EOF here means that the connection broke.
             if count == 0 {
                 let why = "the connection to the pod's member broke";
                 return Poll::Ready(Err(io::Error::new(io::ErrorKind::UnexpectedEof, why)));

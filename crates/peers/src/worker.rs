@@ -1,5 +1,5 @@
-//! A worker's replacement for the brain. It mirrors the objects that one full member sends, and
-//! passes calls to that member.
+//! A worker's replacement for the control loop. It mirrors the objects that one full member sends,
+//! and forwards calls to that member.
 //!
 //! `coracle_engine::worker` decides what a worker sees and does. `peers/workers.rs` is the full
 //! member's side.
@@ -35,21 +35,21 @@ use crate::{Network, frame};
 pub const FEED: &str = "/worker/feed";
 pub const CALL: &str = "/worker/call";
 pub const API: &str = "/worker/api";
-/// The largest call. A batch of keys has a mebibyte.
+/// The maximum size of a call. A batch of keys can take a mebibyte.
 pub const CALL_BYTES_MAX: usize = 3 << 20;
 
-/// The member's revision after a call, and the encoded answer or a `Status` as JSON.
+/// The member's revision after a call, and either the encoded response or a `Status` as JSON.
 pub type Reply = (Revision, Result<Bytes, Bytes>);
 
-/// The sealed file with the worker's objects, for a start without the cluster. `keys rotate` covers
-/// this folder.
+/// The sealed file with the worker's objects, for starting while the cluster is unreachable. It is
+/// in this directory because `keys rotate` covers it.
 const FILE: &str = "snapshots/worker";
 /// The sealed file with the worker's [`Mirror::upstreams`].
 const UPSTREAMS_FILE: &str = "snapshots/worker-upstreams";
-/// The least time between two writes of the objects.
+/// The minimum time between two saves of the objects.
 const SAVE_EVERY: Duration = Duration::from_secs(2);
 
-/// The loop of a worker.
+/// A worker's main loop.
 #[expect(missing_debug_implementations, reason = "it holds the worker's keys")]
 pub struct Worker {
     pub replica: Arc<Replica>,
@@ -59,7 +59,7 @@ pub struct Worker {
     pub directory: DataDirectory,
     /// The interfaces that the node offers to guests.
     pub interfaces: Vec<String>,
-    /// The cluster's revision that the view has reached.
+    /// The cluster revision that the worker's view has reached.
     pub reached: watch::Sender<Revision>,
 }
 
@@ -68,13 +68,14 @@ impl Worker {
     pub async fn run(self, inbox: Inbox, publisher: Publisher) {
         let this = Arc::new(self);
         let work = async { tokio::join!(this.follow(&publisher), this.serve(inbox)) };
+        // `keep_saved` is not canceled on shutdown, so that it can save the final view.
         tokio::join!(
             this.replica.shutdown.run_until_cancelled(work),
             this.keep_saved()
         );
     }
 
-    /// Follows one full member after another.
+    /// Follows a full member, and switches to another whenever the stream fails.
     async fn follow(&self, publisher: &Publisher) {
         let objects = self.read_saved(FILE);
         let upstreams = self.read_saved(UPSTREAMS_FILE).unwrap_or_default();
@@ -92,6 +93,7 @@ impl Worker {
                 let Err(error) = self.receive_stream(member, &mut mirror, publisher).await;
                 self.network.upstream.send_replace(None);
                 mirror.stream_ended(self.replica.now().mono);
+                // Log an error only when it differs from the previous one.
                 if std::mem::replace(&mut last_error, error.to_string()) != last_error {
                     tracing::warn!(member = member.0, %error, "a full member sends this worker no objects");
                 }
@@ -120,7 +122,8 @@ impl Worker {
         );
     }
 
-    /// Records that the worker's cluster has a majority. Only then does a member send objects.
+    /// Records that the worker's cluster has a majority, which is implied whenever a member sends
+    /// objects.
     async fn confirm_majority(&self, mirror: &mut Mirror) {
         let recovered = self.with_links(|links| mirror.confirm_majority(links));
         if recovered.is_empty() {
@@ -140,8 +143,7 @@ impl Worker {
         }
     }
 
-    /// The contents of one of the worker's files. An unreadable one is reported, and counts as
-    /// absent.
+    /// Reads one of the worker's files. An unreadable file is logged and treated as absent.
     fn read_saved<T: DeserializeOwned>(&self, file: &str) -> Option<T> {
         let report = |why: &dyn Display| tracing::warn!(file, %why, "a file of the worker cannot be read and is not used");
         let bytes = self
@@ -179,13 +181,14 @@ impl Worker {
                 self.network.upstream.send_replace(Some(member));
             }
             publisher.publish_mirror(&self.replica, &view, Ok(&batch.position));
+            // This comes after publishing the view, so that a waiting call sees its own effect.
             self.reached.send_replace(batch.position.revision);
             self.keyring.follow_as_worker(batch.position.key_generation);
             self.confirm_majority(mirror).await;
         }
     }
 
-    /// Takes the messages that a brain would get.
+    /// Handles the messages that a full member's control loop would receive.
     async fn serve(self: &Arc<Self>, mut inbox: Inbox) {
         while let Some(message) = inbox.recv().await {
             let (call, reply) = match message {
@@ -211,7 +214,7 @@ impl Worker {
         }
     }
 
-    /// Makes a call at most once, and waits until the view has its effect.
+    /// Makes a call at most once, and waits until the view reflects it.
     async fn call(&self, call: &Call) -> Result<Bytes, Status> {
         let bytes = Bytes::from(wire::encode(&(VERSION, call)));
         if bytes.len() > CALL_BYTES_MAX {
@@ -219,6 +222,7 @@ impl Worker {
                 "a worker's call has at most {CALL_BYTES_MAX} bytes"
             )));
         }
+        // Retry only calls that were never sent. A lost call may already have taken effect.
         let reply = loop {
             if let Some(loss) = self.replica.quorum_loss() {
                 return Err(unavailable(&loss.to_string()));
@@ -236,7 +240,7 @@ impl Worker {
             sleep(RETRY_WAIT).await;
         };
         let (revision, answer): Reply = wire::decode(&reply).map_err(Status::internal)?;
-        // The view has no keys.
+        // The view does not contain key-value data, so there is nothing to wait for.
         if !matches!(call, Call::KeyValue(..)) {
             let _ = self
                 .reached
@@ -272,7 +276,7 @@ impl Worker {
     }
 }
 
-/// The failure of a call that may have taken effect.
+/// The error for a call that may or may not have taken effect.
 fn unknown(why: &str) -> Status {
     Status::failure(
         504,

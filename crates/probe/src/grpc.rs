@@ -1,7 +1,7 @@
 //! gRPC probes: one call of `grpc.health.v1.Health/Check`.
 //!
-//! The call is two messages of one field each, so they are written and read here:
-//! <https://grpc.io/docs/guides/health-checking/>.
+//! The request and the response have only one field each, so this module encodes and decodes them
+//! by hand: <https://grpc.io/docs/guides/health-checking/>.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -16,9 +16,9 @@ use tokio_util::compat::FuturesAsyncReadCompatExt as _;
 
 use crate::{Connect, authority, open};
 
-/// The most of an answer that is read: it is a few bytes.
+/// The limit on the size of a response. A valid one is only a few bytes.
 const ANSWER_MAX: usize = 4 << 10;
-/// gRPC's own number for a method that is not there.
+/// The gRPC status code for an unimplemented method.
 const UNIMPLEMENTED: &str = "12";
 /// The serving statuses, by number.
 const STATUSES: [&str; 4] = ["UNKNOWN", "SERVING", "NOT_SERVING", "SERVICE_UNKNOWN"];
@@ -37,6 +37,7 @@ pub(crate) async fn probe(
             timeout.as_secs_f64()
         )),
         Ok(Err(error)) => ProbeResult::Failure(error),
+        // Status 1 is `SERVING`.
         Ok(Ok(1)) => ProbeResult::Success,
         Ok(Ok(status)) => {
             let name = STATUSES
@@ -69,6 +70,7 @@ async fn check(connect: &dyn Connect, at: &str, port: u16, service: &str) -> Res
         if answer.status() != 200 {
             return Err(failed(&format!("HTTP status {}", answer.status())));
         }
+        // gRPC sends its status in the trailers, or in the headers if the call fails at once.
         refused(answer.headers())?;
         let collected = Limited::new(answer.into_body(), ANSWER_MAX)
             .collect()
@@ -80,6 +82,8 @@ async fn check(connect: &dyn Connect, at: &str, port: u16, service: &str) -> Res
         status(&collected.to_bytes()).ok_or_else(|| failed(&"the answer is no HealthCheckResponse"))
     };
     tokio::pin!(exchange, connection);
+    // The exchange makes progress only while the connection is polled. If the connection closes
+    // first, the exchange still has the response or the error.
     tokio::select! {
         biased;
         answer = &mut exchange => answer,
@@ -87,7 +91,7 @@ async fn check(connect: &dyn Connect, at: &str, port: u16, service: &str) -> Res
     }
 }
 
-/// Whether gRPC says that the call failed.
+/// Returns an error if the `grpc-status` header reports a failure.
 fn refused(headers: &HeaderMap) -> Result<(), String> {
     let text = |name: &str| {
         headers
@@ -108,10 +112,11 @@ fn refused(headers: &HeaderMap) -> Result<(), String> {
     }
 }
 
-/// A `HealthCheckRequest` in its frame: field 1 is the service's name.
+/// Encodes a framed `HealthCheckRequest`, whose field 1 is the service name.
 fn question(service: &str) -> Bytes {
     let mut message = Vec::new();
     if !service.is_empty() {
+        // The protobuf tag of field 1, followed by the length as a varint.
         message.push(0x0a);
         let mut length = service.len();
         while length >= 0x80 {
@@ -121,18 +126,20 @@ fn question(service: &str) -> Bytes {
         message.push(length as u8);
         message.extend_from_slice(service.as_bytes());
     }
+    // A gRPC frame starts with a compression flag and a big-endian length.
     let mut frame = vec![0];
     frame.extend_from_slice(&(message.len() as u32).to_be_bytes());
     frame.extend_from_slice(&message);
     frame.into()
 }
 
-/// The status of a `HealthCheckResponse` in its frame: field 1, where it is not zero.
+/// Decodes the status, which is field 1, from a framed `HealthCheckResponse`.
 fn status(frame: &[u8]) -> Option<u8> {
     let (head, message) = frame.split_at_checked(5)?;
     let length = u32::from_be_bytes([head[1], head[2], head[3], head[4]]);
     match message {
         _ if head[0] != 0 || message.len() != length as usize => None,
+        // Protobuf omits a field whose value is zero.
         [] => Some(0),
         [0x08, status, ..] if *status < 0x80 => Some(*status),
         _ => None,
@@ -148,7 +155,7 @@ mod tests {
 
     use super::*;
 
-    /// The port chooses the answer.
+    /// A fake server whose response depends on the port.
     fn server(_: Option<&str>, port: u16) -> Connecting {
         let (client, server) = tokio::io::duplex(1024);
         let answer = hyper::service::service_fn(move |_| async move {

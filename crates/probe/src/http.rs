@@ -14,7 +14,8 @@ use url::{Position, Url};
 
 use crate::{Connect, authority, open, rooted};
 
-/// The most requests of one probe that follows redirects, as in a kubelet.
+/// The maximum number of requests in one probe, including redirects. The kubelet has the same
+/// limit.
 const REQUESTS_MAX: usize = 10;
 
 /// The request of an HTTP probe.
@@ -39,9 +40,9 @@ impl Get<'_> {
 }
 
 enum Failed {
-    /// The probe cannot be made as the pod asks for it.
+    /// The probe that the pod specifies is invalid.
     Request(String),
-    /// The server did not answer.
+    /// The server did not respond.
     Transport(String),
 }
 
@@ -52,6 +53,7 @@ pub(crate) async fn probe(
     timeout: Duration,
 ) -> ProbeResult {
     let url = get.url(address);
+    // The messages match those of the kubelet, and so of Go's HTTP client.
     match tokio::time::timeout(timeout, follow(connect, address, get)).await {
         Err(_) => ProbeResult::Failure(format!(
             "Get \"{url}\": context deadline exceeded (Client.Timeout exceeded while awaiting headers)"
@@ -68,7 +70,8 @@ pub(crate) async fn probe(
     }
 }
 
-/// The status of the last answer. A redirect to another host is such an answer.
+/// Follows redirects and returns the final status. A redirect to another host is not followed, and
+/// counts as the final response.
 async fn follow(connect: &dyn Connect, address: IpAddr, get: &Get<'_>) -> Result<u16, Failed> {
     let mut port = get.port;
     let mut path = rooted(get.path);
@@ -128,6 +131,7 @@ async fn ask(connect: &dyn Connect, address: IpAddr, get: &Get<'_>) -> Result<Pa
         return send(Box::new(stream.compat()), request).await;
     }
     let host = get.host.map_or_else(|| address.to_string(), str::to_owned);
+    // Like the kubelet, a probe does not verify the server's certificate.
     let secured = TlsClient::unverified()
         .connect(&host, stream.compat())
         .await
@@ -143,7 +147,7 @@ async fn send(stream: Stream, request: Request<BoxBody>) -> Result<Parts, Failed
     let (mut sender, connection) = http1(stream).await.map_err(transport)?;
     let answer = sender.send_request(request);
     tokio::pin!(connection, answer);
-    // The connection is driven until the answer's head is there; the probe ignores the body.
+    // Drive the connection only until the response headers arrive. The probe ignores the body.
     tokio::select! {
         biased;
         answer = &mut answer => Ok(answer.map_err(transport)?.into_parts().0),
@@ -154,8 +158,8 @@ async fn send(stream: Stream, request: Request<BoxBody>) -> Result<Parts, Failed
     }
 }
 
-/// The kubelet's request: its user agent, and the pod's headers, of which `Host` replaces the
-/// address.
+/// Builds the request that a kubelet would send. The pod's headers override the defaults, including
+/// `Host`.
 fn request(
     authority: &str,
     path: &str,

@@ -1,5 +1,5 @@
-//! Probes over a pod's network: HTTP, HTTPS, TCP and gRPC, the same for every runtime. Texts are
-//! the kubelet's.
+//! HTTP, HTTPS, TCP and gRPC probes over a pod's network, shared by every runtime. The messages
+//! match the kubelet's.
 //!
 //! The runtime opens the connections, so this crate knows neither sockets nor pods. `coracle-node`
 //! schedules the probes and acts on their results.
@@ -13,9 +13,9 @@ use std::time::Duration;
 
 use coracle_runtime::{ByteStream, Connecting, ProbeAction, ProbeResult};
 
-/// Opens a connection to a port: of the pod, or of another host where one is named.
+/// Opens the connections for a probe.
 pub trait Connect: Send + Sync {
-    /// Opens it.
+    /// Connects to a port on `host`, or on the pod if `host` is `None`.
     fn connect(&self, host: Option<&str>, port: u16) -> Connecting;
 }
 
@@ -25,8 +25,8 @@ impl<F: Fn(Option<&str>, u16) -> Connecting + Send + Sync> Connect for F {
     }
 }
 
-/// Makes a probe of the pod with this address. One that runs a command is the runtime's own matter,
-/// and an error here.
+/// Probes the pod at `address`. An exec probe is an error here, because each runtime handles those
+/// itself.
 pub fn probe(
     connect: &dyn Connect,
     address: IpAddr,
@@ -79,7 +79,7 @@ async fn run(
     }
 }
 
-/// Where a probe goes, as texts and the `host` header have it.
+/// Formats a probe's target as `host:port`, for messages and the `Host` header.
 pub fn authority(address: IpAddr, host: Option<&str>, port: u16) -> String {
     match host {
         Some(host) if host.parse::<Ipv6Addr>().is_ok() => format!("[{host}]:{port}"),
@@ -88,7 +88,7 @@ pub fn authority(address: IpAddr, host: Option<&str>, port: u16) -> String {
     }
 }
 
-/// A path as requests have it.
+/// Adds a leading slash to a path that lacks one.
 pub fn rooted(path: &str) -> String {
     if path.starts_with('/') {
         path.to_owned()

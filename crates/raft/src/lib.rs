@@ -1,9 +1,9 @@
-//! Consensus: one [`Member`] of a Raft group, as a pure machine around the `raft` crate, whose
-//! types stay inside.
+//! Raft consensus. A [`Member`] is a pure state machine that wraps the `raft` crate without
+//! exposing its types.
 //!
-//! Entries are bytes: this crate does not know Kubernetes. It reads no clock and draws nothing of
-//! its own: time and a seeded generator are arguments. It returns batches to persist, messages to
-//! send and entries to apply as data.
+//! Entries are opaque bytes, so this crate knows nothing about Kubernetes. It has no clock or
+//! randomness of its own: the time and a seeded generator are passed in. It does no IO either, and
+//! instead returns the batches to persist, the messages to send and the entries to apply.
 
 mod log;
 mod member;

@@ -1,4 +1,4 @@
-//! The log in memory, as the `raft` crate reads it.
+//! The in-memory log, which implements the `raft` crate's `Storage`.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -8,18 +8,18 @@ use raft::{Error, GetEntriesContext, RaftState, Result, Storage, StorageError};
 
 use crate::{MemberId, SnapshotMark, SnapshotPointer, Suffrage};
 
-/// Entries behind `base`, and the state that goes with them.
+/// The entries after `base`, together with the hard state and the latest snapshot.
 #[derive(Debug, Default)]
 pub(crate) struct Log {
-    /// The entry before the first.
+    /// The position just before the first entry.
     base: SnapshotMark,
     entries: VecDeque<Entry>,
     /// The payload bytes of `entries`.
     bytes: usize,
     hard_state: HardState,
-    /// The last snapshot, which can be sent; the raft crate begins with its membership.
+    /// The latest snapshot, which can be sent to peers. The raft crate starts from its membership.
     snapshot: SnapshotPointer,
-    /// A member needs a snapshot, and was not in the group of the last one.
+    /// Whether a peer needed a snapshot that the latest one could not provide.
     wanted: Cell<bool>,
 }
 
@@ -39,7 +39,7 @@ impl Log {
         }
     }
 
-    /// Appends entries, replacing any from the first entry's index on.
+    /// Appends entries, replacing all existing ones from the first new index onward.
     pub(crate) fn append(&mut self, entries: &[Entry]) {
         let Some(first) = entries.first() else { return };
         let next = self.base.index + 1 + self.entries.len() as u64;
@@ -62,7 +62,7 @@ impl Log {
         self.hard_state = hard_state;
     }
 
-    /// A snapshot up to here is durable.
+    /// Records a snapshot that has become durable.
     pub(crate) fn set_snapshot(&mut self, snapshot: SnapshotPointer) {
         self.snapshot = snapshot;
     }
@@ -75,7 +75,7 @@ impl Log {
         self.snapshot = snapshot;
     }
 
-    /// Whether a snapshot is missing that can be sent; asked once.
+    /// Returns whether a new snapshot is needed for a peer, and clears that flag.
     pub(crate) fn take_wanted(&self) -> bool {
         self.wanted.take()
     }
@@ -84,8 +84,8 @@ impl Log {
         &self.snapshot
     }
 
-    /// The index before the longest tail that ends at `end` and has at most so many entries and
-    /// bytes.
+    /// Returns the index just before the longest run of entries that ends at `end` and stays within
+    /// both limits.
     pub(crate) fn before_tail(&self, end: u64, entries_max: u64, bytes_max: usize) -> u64 {
         let lowest = end.saturating_sub(entries_max);
         let mut bytes = 0;
@@ -101,7 +101,7 @@ impl Log {
         too_large.map_or(lowest, |entry| entry.index)
     }
 
-    /// Forgets entries up to `index`, which must be in a snapshot.
+    /// Discards entries up to `index`, which a snapshot must cover.
     pub(crate) fn compact(&mut self, index: u64) {
         while self.base.index < index {
             let Some(entry) = self.entries.pop_front() else {
@@ -187,13 +187,13 @@ impl Storage for Log {
 
     fn snapshot(&self, request_index: u64, to: u64) -> Result<Snapshot> {
         let SnapshotPointer { mark, membership } = &self.snapshot;
-        // A member does not take a snapshot of a group that it is not in.
+        // A member rejects a snapshot whose membership does not include it.
         let knows = membership.suffrage(MemberId(to)) != Suffrage::Outside;
         if mark.index == 0 || mark.index < request_index || !knows {
             self.wanted.set(true);
             return Err(Error::Store(StorageError::SnapshotTemporarilyUnavailable));
         }
-        // Only a descriptor: the state itself travels beside.
+        // This is only a descriptor. The state itself is transferred separately.
         let mut snapshot = Snapshot::default();
         let metadata = snapshot.mut_metadata();
         metadata.index = mark.index;

@@ -1,5 +1,5 @@
-//! The Raft group and its changes. Joint consensus ensures that no intermediate step has a majority
-//! of its own.
+//! Raft group membership and how it changes. Joint consensus ensures that the old and the new
+//! voters can never decide independently.
 
 use std::collections::BTreeMap;
 
@@ -14,36 +14,36 @@ use serde::{Deserialize, Serialize};
 use crate::log::Log;
 use crate::{MemberId, SnapshotMark, SnapshotPointer};
 
-/// The version of an encoded [`Step`].
+/// The format version of an encoded [`Step`].
 const FORMAT: u8 = 1;
 
 /// Whether a member votes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Suffrage {
-    /// It counts towards majorities and may lead.
+    /// The member counts toward majorities and may become the leader.
     Voter,
-    /// It follows, and counts for nothing.
+    /// The member receives the log but does not vote.
     Learner,
-    /// It is not in the group.
+    /// The member is not in the group.
     Outside,
 }
 
-/// The group at some index of the log. Each list is sorted.
+/// The group's membership at some index of the log. Each list is sorted.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Membership {
     /// The voting members.
     pub voters: Vec<MemberId>,
     /// The members that follow without a vote.
     pub learners: Vec<MemberId>,
-    /// During a change, the previous voters. Until it is over a majority of these is needed too.
+    /// During a change, the previous voters. A majority of them is also required until the change
+    /// ends.
     pub outgoing: Vec<MemberId>,
-    /// Which of these become learners when it is over.
+    /// The outgoing voters that become learners when the change ends.
     pub learners_next: Vec<MemberId>,
 }
 
 impl Membership {
-    /// A group of these voters.
     pub fn of_voters(voters: &[MemberId]) -> Self {
         let mut voters = voters.to_vec();
         voters.sort();
@@ -64,7 +64,7 @@ impl Membership {
         }
     }
 
-    /// Whether a change is under way: two majorities are needed.
+    /// Whether a change is in progress, so that two majorities are required.
     pub fn is_joint(&self) -> bool {
         !self.outgoing.is_empty()
     }
@@ -86,7 +86,7 @@ impl Membership {
         self.voters == [member] && self.outgoing.iter().all(|outgoing| *outgoing == member)
     }
 
-    /// Whether the raft crate can begin with it.
+    /// Whether the raft crate accepts this as an initial membership.
     pub(crate) fn is_sound(&self) -> bool {
         let distinct = |ids: &[MemberId]| {
             ids.windows(2).all(|pair| pair[0] < pair[1]) && !ids.contains(&MemberId(0))
@@ -105,8 +105,10 @@ impl Membership {
             && self.learners_next.iter().all(waits)
     }
 
-    /// The group after a step, as the raft crate computes it; `None` for an invalid step.
+    /// Returns the membership after a step, or `None` if the step is invalid.
     pub(crate) fn after(&self, step: &Step) -> Option<Self> {
+        // Apply the step to a throwaway node, so that the result is exactly what the raft crate
+        // would compute.
         let mark = SnapshotMark { index: 1, term: 1 };
         let pointer = SnapshotPointer {
             mark,
@@ -157,28 +159,28 @@ impl Membership {
     }
 }
 
-/// The new suffrage of some members, applied together. Other members keep theirs.
+/// New suffrages for some members, applied atomically. Other members are unaffected.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MembershipChange(pub BTreeMap<MemberId, Suffrage>);
 
 impl MembershipChange {
-    /// One member's change.
+    /// Creates a change that affects one member.
     pub fn one(member: MemberId, suffrage: Suffrage) -> Self {
         Self(BTreeMap::from([(member, suffrage)]))
     }
 }
 
-/// Why a membership change is refused.
+/// The reason why a membership change was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ChangeRefused {
-    /// Only the leader changes the group.
+    /// Only the leader can change the membership.
     #[error("this member does not lead")]
     NotLeader,
-    /// One change at a time.
+    /// Only one change can be in progress at a time.
     #[error("another change of the members is under way")]
     UnderWay,
-    /// The leader stays until it has handed over its lead.
+    /// The leader must transfer leadership before it can stop being a voter.
     #[error("the leader cannot give up its vote: transfer the lead first")]
     Leader,
     /// No voter would remain.
@@ -189,10 +191,11 @@ pub enum ChangeRefused {
     Nothing,
 }
 
-/// A step in the log: into a change, or out of it.
+/// A log entry that begins or ends a membership change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Step {
-    /// Uses a joint configuration. Without one, only non-voting members may change.
+    /// Whether the step enters a joint configuration. Without one, only non-voting members may
+    /// change.
     joint: bool,
     changes: Vec<(MemberId, Suffrage)>,
 }
@@ -225,7 +228,8 @@ impl Step {
         }
     }
 
-    /// The first voters of a new group come one by one: there is no earlier group to be joint with.
+    /// The step that adds a founding voter. Founders are added one by one, because there is no
+    /// earlier group to form a joint configuration with.
     pub(crate) fn found(voter: MemberId) -> Self {
         Self {
             joint: false,
@@ -247,8 +251,8 @@ impl Step {
 
     pub(crate) fn to_raft(&self) -> ConfChangeV2 {
         let mut change = ConfChangeV2::default();
-        // The raft crate's own way out of a joint configuration forgets it when the leader changes
-        // at the wrong moment.
+        // Leave a joint configuration explicitly. The raft crate's automatic transition is lost if
+        // the leader changes at the wrong moment.
         change.set_transition(if self.joint {
             ConfChangeTransition::Explicit
         } else {

@@ -1,5 +1,5 @@
-//! Messages between members, and their encoding: our own, so that the `raft` crate and its protobuf
-//! types stay inside.
+//! Messages between members. They have their own encoding, so that the `raft` crate and its
+//! protobuf types stay private.
 
 use std::fmt;
 
@@ -11,11 +11,12 @@ use serde::{Deserialize, Serialize, Serializer};
 use crate::{EntryKind, LogEntry, MemberId, Membership, SnapshotMark};
 
 const FORMAT: u8 = 2;
-/// No index and no term comes near this by counting: behind it sums would overflow.
+/// The limit on indexes and terms in messages. Real ones never come close, and larger ones could
+/// overflow sums.
 const NUMBER_MAX: u64 = u64::MAX / 2;
 
-/// Every type by its number. The table omits local messages, forwarded proposals and transfer
-/// requests, because no peer sends them.
+/// The message types and their wire numbers. Local messages, forwarded proposals and transfer
+/// requests are omitted, because no peer sends them.
 const TYPES: [(u8, MessageType); 12] = [
     (3, MessageType::MsgAppend),
     (4, MessageType::MsgAppendResponse),
@@ -51,15 +52,16 @@ impl fmt::Debug for Message {
 }
 
 impl Message {
-    /// Whether a member may take this from another.
+    /// Whether a member may accept this type of message from a peer.
     pub(crate) fn is_between_members(&self) -> bool {
         TYPES.iter().any(|(_, kind)| *kind == self.0.get_msg_type())
     }
 
-    /// Whether a member could have said this to one whose log ends at `last`.
+    /// Whether a correct peer could have sent this to a member whose log ends at `last`.
     pub(crate) fn is_sound(&self, last: u64) -> bool {
         let Self(m) = self;
-        // Without a term it would count as this member's own; a forwarded read alone has none.
+        // The raft crate treats a message without a term as local. Only a forwarded read
+        // legitimately has none.
         let is_of_a_term = match m.get_msg_type() {
             MessageType::MsgReadIndex => m.term == 0,
             _ => (1..NUMBER_MAX).contains(&m.term),
@@ -83,16 +85,17 @@ impl Message {
                     && m.entries.windows(2).all(rises)
                     && m.entries.last().is_none_or(|last| last.term <= m.term)
             }
-            // A log that lacks acknowledged entries was replaced by hand.
+            // A commit index beyond the log means that acknowledged entries are missing, so the log
+            // was replaced by hand.
             MessageType::MsgHeartbeat | MessageType::MsgHeartbeatResponse => m.commit <= last,
-            // No member asks for a snapshot by a number.
+            // Members never request a snapshot by index.
             MessageType::MsgAppendResponse => {
                 [m.index, m.reject_hint, m.commit]
                     .into_iter()
                     .all(|index| index <= last)
                     && m.request_snapshot == 0
             }
-            // All stand with the same right.
+            // Election priorities are not used, so all candidates are equal.
             MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => {
                 m.priority == 0 && m.deprecated_priority == 0
             }
@@ -109,7 +112,7 @@ impl Message {
         }
     }
 
-    /// The position of the snapshot that this message describes, if any. The state travels
+    /// The position of the snapshot that this message describes, if any. The state is transferred
     /// separately.
     pub fn snapshot_mark(&self) -> Option<SnapshotMark> {
         let metadata = self.0.get_snapshot().get_metadata();
@@ -123,12 +126,12 @@ impl Message {
         self.0.get_msg_type() == MessageType::MsgSnapshot
     }
 
-    /// Whether it asks this member to stand for election at once.
+    /// Whether the message asks this member to start an election immediately.
     pub(crate) fn asks_to_lead(&self) -> bool {
         self.0.get_msg_type() == MessageType::MsgTimeoutNow
     }
 
-    /// Whether it answers a request for a vote.
+    /// Whether the message is a response to a vote or pre-vote request.
     pub(crate) fn is_vote(&self) -> bool {
         matches!(
             self.0.get_msg_type(),
@@ -158,7 +161,7 @@ impl Message {
         self.0.get_msg_type() == MessageType::MsgHeartbeat && self.0.reject
     }
 
-    /// The bytes that travel, with a format version.
+    /// Encodes the message for the wire, with a format version.
     pub fn encode(&self) -> Vec<u8> {
         wire::encode(&(FORMAT, self))
     }
@@ -169,10 +172,10 @@ impl Message {
     }
 }
 
-/// The fields of a message that travel.
+/// The wire form of a message.
 #[derive(Serialize, Deserialize)]
 struct Encoded {
-    /// A number of [`TYPES`].
+    /// The type's number in [`TYPES`].
     kind: u8,
     to: u64,
     from: u64,
@@ -301,9 +304,9 @@ impl EncodedSnapshot {
     }
 }
 
-/// An entry as the log and peers have it. The raft crate needs its own encoding of a proposed
-/// membership change. Ours is in the context, and only ours leaves the member. So that crate's
-/// parser never reads peer input.
+/// Converts an entry to the form that the log and peers use. The raft crate needs its own encoding
+/// of a proposed membership change. Ours is in the entry's context and is the only one that leaves
+/// the member, so the raft crate's parser never sees peer input.
 pub(crate) fn from_raft(entry: &Entry) -> LogEntry {
     let (kind, data) = match entry.get_entry_type() {
         EntryType::EntryNormal => (EntryKind::Normal, &entry.data),
@@ -341,7 +344,7 @@ mod tests {
 
     use super::*;
 
-    /// A message with something in every field.
+    /// A message with every field set.
     fn message(kind: MessageType) -> Message {
         let data = Bytes::from_static(b"data");
         let entry = |index, kind| {
@@ -405,7 +408,7 @@ mod tests {
         assert_eq!(Message::decode(&empty.encode()), Ok(empty));
     }
 
-    /// A change of these bytes needs a new format version, also for peer messages.
+    /// Changing these bytes requires a new format version, both here and for peer messages.
     #[test]
     fn the_format_stays_as_it_is() {
         let bytes = message(MessageType::MsgAppend).encode();

@@ -1,6 +1,6 @@
-//! Linearizable reads by read index. One round of heartbeats serves all waiting reads. The member
-//! repeats a lost round. The `raft` crate silently drops one without a leader, or before the term's
-//! first commit.
+//! Linearizable reads using the read index. One round of heartbeats serves all waiting reads. The
+//! member repeats a lost round, because the `raft` crate silently drops rounds while there is no
+//! leader and before the term's first commit.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -11,28 +11,30 @@ use coracle_base::Instant;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ReadId(pub u64);
 
-/// How many reads wait at most: far more than requests that a member serves at once.
+/// The maximum number of waiting reads, which is far more than the requests that a member serves at
+/// once.
 const READS_MAX: usize = 10_000;
 /// How long a read waits for a leader before it fails.
 const READ_WAIT: Duration = Duration::from_secs(10);
 
-/// A read, and when it was asked for.
+/// A read and the time at which it was requested.
 type Asked = (Instant, ReadId);
 
-/// The reads that wait.
+/// The pending reads.
 #[derive(Debug)]
 pub(crate) struct Reads {
-    /// Identifies this start of the member: an answer to an earlier start's round must not serve
-    /// this one's.
+    /// Identifies this run of the member, so that a response to a round from before a restart
+    /// cannot serve a new read.
     start: Vec<u8>,
     /// The number of the last round.
     rounds: u64,
-    /// When the last round began, unless it was given up.
+    /// When the last round began, unless it was abandoned.
     asked: Option<Instant>,
-    /// The oldest first, each with the first round that can serve it: a round serves only the reads
-    /// that arrived before it.
+    /// Unconfirmed reads, oldest first, each with the first round that can serve it. A round only
+    /// serves reads that arrived before it began.
     waiting: VecDeque<(u64, Asked)>,
-    /// The oldest first, each possible once its index is applied.
+    /// Confirmed reads, oldest first, each with the index that must be applied before it can
+    /// proceed.
     answered: VecDeque<(u64, Asked)>,
 }
 
@@ -48,7 +50,7 @@ impl Reads {
         }
     }
 
-    /// Takes a read in; false when too many wait.
+    /// Queues a read. Returns `false` if too many are waiting.
     pub(crate) fn push(&mut self, read: ReadId, now: Instant) -> bool {
         let room = self.waiting.len() + self.answered.len() < READS_MAX;
         if room {
@@ -57,8 +59,8 @@ impl Reads {
         room
     }
 
-    /// The context of a round that is due: the first, or again when the last one has had no answer
-    /// for `patience`.
+    /// Starts a round if one is due, and returns its context. A round is repeated if it gets no
+    /// response within `patience`.
     pub(crate) fn due(&mut self, now: Instant, patience: Duration) -> Option<Vec<u8>> {
         if now < self.next_wakeup(patience)? {
             return None;
@@ -68,8 +70,8 @@ impl Reads {
         Some([self.start.as_slice(), self.rounds.to_be_bytes().as_slice()].concat())
     }
 
-    /// When [`Self::due`] or [`Self::expired`] has something to say without anything else
-    /// happening.
+    /// Returns when [`Self::due`] or [`Self::expired`] next needs to be called if nothing else
+    /// happens.
     pub(crate) fn next_wakeup(&self, patience: Duration) -> Option<Instant> {
         let (first, _) = self.waiting.front()?;
         Some(
@@ -79,19 +81,21 @@ impl Reads {
         )
     }
 
-    /// When the oldest read has waited too long.
+    /// Returns when the oldest read times out.
     pub(crate) fn next_expiry(&self) -> Option<Instant> {
         let (_, (asked, _)) = self.answered.front().or(self.waiting.front())?;
+        // `expired` compares strictly, so wake up just after the deadline.
         Some(*asked + READ_WAIT + Duration::from_millis(1))
     }
 
-    /// Gives up the round on its way, so that it is asked again at once.
+    /// Abandons the round in flight, so that a new one starts immediately.
     pub(crate) fn retry(&mut self) {
         self.asked = None;
     }
 
-    /// A round was answered: its reads are possible once `index` is applied. The answer counts even
-    /// after the round was repeated, because a busy group answers every round late.
+    /// Records the response to a round, whose reads can proceed once `index` is applied. The
+    /// response counts even if the round has been repeated, because a busy group responds late to
+    /// every round.
     pub(crate) fn answer(&mut self, context: &[u8], index: u64) {
         let number = context
             .strip_prefix(self.start.as_slice())
@@ -107,7 +111,7 @@ impl Reads {
             .extend(self.waiting.drain(..served).map(|(_, read)| (index, read)));
     }
 
-    /// The reads that are possible now.
+    /// Removes and returns the reads that can now proceed.
     pub(crate) fn possible(&mut self, applied: u64) -> impl Iterator<Item = ReadId> {
         let possible = self
             .answered
@@ -117,8 +121,8 @@ impl Reads {
         self.answered.drain(..possible).map(|(_, (_, read))| read)
     }
 
-    /// The reads that have waited too long, those among them that only wait for entries to be
-    /// applied: where the disk hangs, none is.
+    /// Removes and returns the reads that have timed out. This includes confirmed reads, because no
+    /// entries are applied while the disk hangs.
     pub(crate) fn expired(&mut self, now: Instant) -> impl Iterator<Item = ReadId> {
         let late = |(_, (asked, _)): &(u64, Asked)| now.saturating_since(*asked) > READ_WAIT;
         let answered = self.answered.partition_point(late);

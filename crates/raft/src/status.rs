@@ -10,56 +10,52 @@ use crate::{MemberId, Membership};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Role {
-    /// It leads.
+    /// The member is the leader.
     Leader,
-    /// It stands for election.
+    /// The member is campaigning in an election.
     Candidate,
-    /// It follows, and may lead another time.
+    /// The member follows the leader and may become the leader later.
     Follower,
-    /// It follows without a vote.
+    /// The member follows the leader without a vote.
     Learner,
-    /// It is not in the group: not yet, or no more.
+    /// The member has not joined the group yet, or has been removed.
     Outside,
 }
 
 /// A member's Raft status: its role, its term and the progress of its log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Status {
-    /// Which member.
     pub id: MemberId,
-    /// The current role.
     pub role: Role,
-    /// Its term.
     pub term: u64,
-    /// The leader that it knows of.
+    /// The leader, as far as the member knows.
     pub leader: Option<MemberId>,
-    /// The highest index that it knows to be committed.
+    /// The highest index that the member knows to be committed.
     pub commit: u64,
-    /// The highest index that it has applied.
+    /// The highest index that the member has applied.
     pub applied: u64,
-    /// The first index of its log.
+    /// The first index in the log.
     #[serde(default)]
     pub first: u64,
-    /// The last index of its log.
+    /// The last index in the log.
     pub last: u64,
-    /// The group, as of the last applied entry.
+    /// The membership as of the last applied entry.
     pub membership: Membership,
-    /// The other members, by id; only a leader knows.
+    /// The other members, sorted by ID. Empty unless this member is the leader.
     pub peers: Vec<PeerStatus>,
 }
 
 /// A leader's view of another member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerStatus {
-    /// Which member.
     pub id: MemberId,
-    /// The highest index that its log is known to have.
+    /// The highest index that the peer's log is known to contain.
     pub matched: u64,
-    /// How many entries it is behind.
+    /// How many entries the peer is behind.
     pub lag: u64,
-    /// Whether it was heard of within the last election timeout or so.
+    /// Whether the peer has responded within about the last election timeout.
     pub active: bool,
-    /// Whether a snapshot is on its way to it.
+    /// Whether a snapshot is being sent to the peer.
     pub snapshot: bool,
 }
 

@@ -1,4 +1,4 @@
-//! The data that a member persists and gets back at its next start.
+//! The data that a member persists and restores on its next start.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -17,73 +17,69 @@ pub struct PersistId(pub u64);
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub enum EntryKind {
-    /// For the state, or empty: the entry that a leader begins its term with.
+    /// Data for the state machine, or the empty entry with which a leader begins its term.
     #[default]
     Normal,
-    /// The entry changes the group.
+    /// A membership change.
     Membership,
 }
 
 /// One entry of the log.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogEntry {
-    /// Its index, from 1.
+    /// The position in the log, starting at 1.
     pub index: u64,
-    /// The term it was proposed in.
+    /// The term in which the entry was proposed.
     pub term: u64,
-    /// The entry's purpose.
     pub kind: EntryKind,
-    /// The payload; empty for the entry that a leader begins its term with.
+    /// The payload, which is empty for the entry with which a leader begins its term.
     pub data: Bytes,
 }
 
 /// The state that a member must never forget (Raft, section 5.2).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HardState {
-    /// The latest term it has seen.
+    /// The latest term that the member has seen.
     pub term: u64,
-    /// The member that it voted for in that term; zero for none.
+    /// The member that got this member's vote in that term, or zero for none.
     pub vote: u64,
-    /// The highest index that it knows to be committed.
+    /// The highest index that the member knows to be committed.
     pub commit: u64,
 }
 
 /// The index and term of a snapshot's last entry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotMark {
-    /// The index of the last entry that is in it.
     pub index: u64,
-    /// That entry's term.
     pub term: u64,
 }
 
 /// The snapshot that precedes a log, with its membership.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotPointer {
-    /// Where it stands.
     pub mark: SnapshotMark,
-    /// The group at that index.
+    /// The membership as of the snapshot's last entry.
     pub membership: Membership,
 }
 
 /// One atomic write to the log.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WalBatch {
-    /// The log is given up as a whole: it begins behind `snapshot`, which came from another member.
-    /// Done before anything else.
+    /// Whether to discard the whole log first. It then restarts after `snapshot`, which came from
+    /// another member.
     pub restart: bool,
-    /// Entries to append. They replace the log from the first one's index on.
+    /// Entries to append. They replace the log from the first entry's index onward.
     pub entries: Vec<LogEntry>,
     /// The new hard state.
     pub hard_state: Option<HardState>,
-    /// The snapshot that the log now begins behind.
+    /// A new snapshot, from which the member will restore its state.
     pub snapshot: Option<SnapshotPointer>,
     /// Entries up to this index (inclusive) are no longer needed.
     pub compact_to: Option<u64>,
 }
 
 impl WalBatch {
-    /// Roughly how many bytes it takes in the log.
+    /// The approximate size of the batch in the log, in bytes.
     pub fn size(&self) -> usize {
         self.entries.iter().map(|entry| entry.data.len() + 24).sum()
     }
@@ -92,18 +88,17 @@ impl WalBatch {
 /// A member's durable state from before its restart.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Restored {
-    /// The hard state.
     pub hard_state: HardState,
-    /// The snapshot that the state was loaded from; zeros for none.
+    /// The snapshot that the state was loaded from, or the default value if there is none.
     pub snapshot: SnapshotPointer,
-    /// The entry before the first one in `entries`: the snapshot's, or an earlier one when the log
-    /// keeps a tail behind it.
+    /// The position just before the first of `entries`. This is the snapshot's position, or an
+    /// earlier one if the log keeps entries from before the snapshot.
     pub base: SnapshotMark,
     /// The log, without gaps.
     pub entries: Vec<LogEntry>,
 }
 
-/// Why a member cannot start from a log.
+/// The reason why a member cannot start from a log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Unsound {
@@ -115,17 +110,16 @@ pub enum Unsound {
         /// The actual index.
         found: u64,
     },
-    /// Terms fall along it, or its last one was forgotten.
+    /// The terms decrease along the log, or the last entry's term is newer than the hard state's.
     #[error("the term of entry {0} does not fit what is before and after it")]
     Term(u64),
-    /// An entry that changes the group cannot be read, is of a newer version, or does not fit the
-    /// group.
+    /// A membership change is unreadable, has a newer format version, or is invalid for the group.
     #[error("entry {0} is no change of the group that this version can make")]
     Change(u64),
     /// Committed entries are missing.
     #[error("it ends before entry {0}, which was committed")]
     Short(u64),
-    /// Its group cannot be one.
+    /// The snapshot's membership is invalid.
     #[error("the group that it begins with cannot be one")]
     Group,
 }
@@ -136,7 +130,7 @@ impl Restored {
     ///
     /// # Errors
     ///
-    /// The first defect found.
+    /// Returns the first defect found.
     pub fn check(&self) -> Result<(), Unsound> {
         let mut last = self.base.index;
         let mut term = self.base.term;
@@ -160,6 +154,7 @@ impl Restored {
         if committed > last {
             return Err(Unsound::Short(committed));
         }
+        // The log must start no later than the snapshot ends, or the entries in between are lost.
         if self.snapshot.mark.index < self.base.index {
             return Err(Unsound::Gap {
                 expected: self.snapshot.mark.index + 1,
@@ -174,9 +169,9 @@ impl Restored {
         self.check_changes()
     }
 
-    /// Whether the group can take each change that is still to be applied: consensus panics on one
-    /// that it cannot. Each was begun by a leader that had applied the one before, so that they fit
-    /// one after the other or are damaged.
+    /// Checks that every membership change after the snapshot is valid, because Raft panics on an
+    /// invalid one. A leader only begins a change after applying the previous one, so the changes
+    /// must fit in sequence unless they are corrupt.
     fn check_changes(&self) -> Result<(), Unsound> {
         let behind = self
             .entries
@@ -192,7 +187,7 @@ impl Restored {
         Ok(())
     }
 
-    /// Applies a batch. This is the reference behaviour for a driver's log.
+    /// Applies a batch. This is the reference behavior for a driver's log.
     pub fn write(&mut self, batch: WalBatch) {
         if let Some(pointer) = batch.snapshot {
             if batch.restart {

@@ -1,4 +1,4 @@
-//! The clocks that a driver may have: the machine's, or tokio's paused one for virtual time.
+//! The clocks that a driver can use: the machine's, or tokio's paused clock for virtual time.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -6,12 +6,12 @@ use std::time::{Duration, SystemTime};
 
 use coracle_base::{Instant, Now, Timestamp};
 
-/// Where `Now` comes from. Everything in the process that needs time asks the cluster's clock.
+/// The source of `Now`. Everything in the process that needs the time asks the cluster's clock.
 #[derive(Clone, Debug)]
 pub struct Clock {
     origin: tokio::time::Instant,
-    /// With virtual time: the wall time at the origin in nanoseconds, which a test may move.
-    /// Otherwise the operating system is asked.
+    /// Under virtual time, the wall time at `origin` in nanoseconds, which a test may change.
+    /// `None` means that the operating system's clock is used.
     wall_at_origin: Option<Arc<AtomicI64>>,
 }
 
@@ -24,7 +24,7 @@ impl Clock {
         }
     }
 
-    /// tokio's clock, paused or not, from a wall time that is the same in every run.
+    /// Uses tokio's clock, paused or not, starting from a wall time that is the same in every run.
     pub fn virtual_from(wall: Timestamp) -> Self {
         Self {
             origin: tokio::time::Instant::now(),
@@ -32,12 +32,13 @@ impl Clock {
         }
     }
 
-    /// Whether time is made up, so that nothing may be measured of the machine.
+    /// Returns whether time is virtual, in which case nothing may depend on measurements of the
+    /// machine.
     pub fn is_virtual(&self) -> bool {
         self.wall_at_origin.is_some()
     }
 
-    /// Both readings.
+    /// Returns the current monotonic and wall time.
     pub fn now(&self) -> Now {
         let elapsed = self.origin.elapsed();
         let mono = Instant::ZERO + elapsed;
@@ -50,7 +51,8 @@ impl Clock {
         Now { mono, wall }
     }
 
-    /// Sets the wall time of a virtual clock and of its clones. False for the machine's clock.
+    /// Sets the wall time of a virtual clock and its clones. Returns `false` for the machine's
+    /// clock.
     pub fn set_wall(&self, wall: Timestamp) -> bool {
         let at_origin = (wall - self.origin.elapsed()).as_nanos();
         self.wall_at_origin
@@ -59,18 +61,18 @@ impl Clock {
             .is_some()
     }
 
-    /// Waits for the next wake-up of a state machine; for ever where it has none.
+    /// Waits for a state machine's next wakeup, or forever if it has none.
     pub async fn wake_at(&self, due: Option<Instant>) {
         match due {
-            // The work was sliced, so other tasks get their turn first. A timer of the runtime
-            // would wait a millisecond.
+            // The state machine has more work right away, so just let other tasks run first. A
+            // tokio timer would wait a whole millisecond.
             Some(due) if due <= self.now().mono => tokio::task::yield_now().await,
             Some(due) => tokio::time::sleep_until(self.on_tokio(due)).await,
             None => std::future::pending().await,
         }
     }
 
-    /// Runs a future until a monotonic reading; `None` when it has not ended by then.
+    /// Runs a future until a monotonic deadline. Returns `None` if it has not completed by then.
     pub(crate) async fn timeout_at<T>(
         &self,
         instant: Instant,

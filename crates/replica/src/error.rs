@@ -8,10 +8,11 @@ use coracle_api::Status;
 use coracle_api::codec::yaml::Position;
 use serde::{Deserialize, Serialize};
 
-/// An error of a cluster: readable lines with the cause first, and a kind to match on.
+/// An error from a cluster, with a readable message that starts with the cause, and a kind to match
+/// on.
 ///
-/// `Debug` prints these lines and the sources, too. So a failed `unwrap()` and an error from `main`
-/// are readable.
+/// `Debug` prints the message and its sources, so a failed `unwrap()` or an error returned from
+/// `main` is readable too.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
@@ -31,7 +32,7 @@ pub struct Error {
     location: Option<Box<Location>>,
 }
 
-/// A place in a manifest.
+/// A position in a manifest.
 ///
 /// ```
 /// let error = coracle::Manifest::parse("kind: [Pod").unwrap_err();
@@ -40,19 +41,19 @@ pub struct Error {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Location {
-    /// The file; `None` for a text.
+    /// The file, or `None` if the manifest came from a string.
     #[serde(skip)]
     pub file: Option<Arc<Path>>,
-    /// The document in the file, from one. Empty documents do not count.
+    /// The number of the document in the file, starting at 1. Empty documents are not counted.
     pub document: usize,
-    /// The line in the file, from one.
+    /// The line number in the file, starting at 1.
     pub line: u64,
-    /// The column in characters, from one.
+    /// The column in characters, starting at 1.
     pub column: u64,
 }
 
 impl Location {
-    /// A position in a document of a text. `file` is `None` for a text in memory.
+    /// Creates a location in a document. `file` is `None` for an in-memory string.
     #[doc(hidden)]
     pub fn new(file: Option<Arc<Path>>, document: usize, position: Position) -> Self {
         Self {
@@ -96,9 +97,9 @@ impl fmt::Display for Location {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ErrorKind {
-    /// The listening address is in use, or this user may not bind it.
+    /// The listen address is in use, or the current user may not bind it.
     Listen,
-    /// The data directory cannot be used, or another process uses it.
+    /// The data directory is unusable, or another process is using it.
     DataDirectory,
     /// The data directory is damaged or has a newer format.
     Corrupt,
@@ -108,13 +109,13 @@ pub enum ErrorKind {
     Runtime,
     /// An argument is invalid, or two options conflict.
     Invalid,
-    /// The API server refused a request. [`Error::status`] has its answer.
+    /// The API server rejected a request. [`Error::status`] returns its response.
     Api,
-    /// The cluster to join is unreachable, does not match the token, or refuses this machine.
+    /// The cluster to join is unreachable, does not match the token, or rejects this machine.
     Join,
     /// A wait timed out.
     Timeout,
-    /// A wait ended early, because its object has failed for good.
+    /// A wait ended early because the object has failed permanently.
     Failed,
     /// The cluster has been stopped.
     Stopped,
@@ -132,7 +133,7 @@ impl Error {
         }
     }
 
-    /// Puts a place before the message.
+    /// Prefixes the message with a location.
     #[doc(hidden)]
     #[must_use]
     pub fn at(mut self, location: Option<Location>) -> Self {
@@ -198,19 +199,19 @@ impl Error {
         Self::new(ErrorKind::Api, status.message.clone()).about(Some(status.clone()), None)
     }
 
-    /// The error's category.
+    /// Returns the error's category.
     pub fn kind(&self) -> ErrorKind {
         self.kind
     }
 
-    /// The API server's refusal, with its code, reason and causes. For a manifest, it is the first
-    /// refusal.
+    /// Returns the `Status` with which the API server rejected the request, including its code,
+    /// reason and causes. For a manifest, this is the first rejection.
     pub fn status(&self) -> Option<&Status> {
         self.status.as_deref()
     }
 
-    /// The place of the mistake in a manifest: the field that a refusal names, or else its object.
-    /// `None` for a typed object.
+    /// Returns the position of the mistake in a manifest: the field that the rejection names, or
+    /// else the object. Returns `None` for a typed object.
     pub fn location(&self) -> Option<&Location> {
         self.location.as_deref()
     }

@@ -1,5 +1,5 @@
-//! The brain's messages and its two input queues. `coracle-engine` decides which input waits where,
-//! and which is next.
+//! The control loop's messages and its two input queues. `coracle-engine` decides which queue an
+//! input goes to, and which input is handled next.
 
 use bytes::Bytes;
 use coracle_engine::worker::Call;
@@ -10,30 +10,30 @@ use tokio::sync::{mpsc, oneshot};
 
 /// The capacity of the ordinary queue. A sender waits while it is full.
 const INPUTS_MAX: usize = 8192;
-/// The same for the queue of messages from other machines and from the disk.
+/// The capacity of the urgent queue, for messages from other machines and from the disk.
 const URGENT_MAX: usize = 1024;
 
-/// A message to the brain.
+/// A message to the control loop.
 #[derive(Debug)]
 pub enum Message {
     /// An input that needs no reply.
     Input(Input),
-    /// A transaction, and where its outcome goes.
+    /// A transaction, and the channel for its outcome.
     Submit(Transaction, oneshot::Sender<ProposalOutcome>),
-    /// A request must see everything that was acknowledged before it.
+    /// Asks for a reply once the view contains every previously acknowledged write.
     Read(oneshot::Sender<Result<(), Interrupted>>),
-    /// A worker's call of a full member, and where the encoded answer goes.
+    /// A worker's call to a full member, and the channel for the encoded response.
     Call(Call, oneshot::Sender<Result<Bytes, coracle_api::Status>>),
-    /// The whole state of another member. The reply waits until the state is decoded, or the leader
-    /// would send it again meanwhile.
+    /// A snapshot from another member. The reply is sent only after decoding, because the leader
+    /// would otherwise resend the snapshot in the meantime.
     Snapshot(Box<SentSnapshot>, oneshot::Sender<()>),
     /// Asks for the member's Raft status.
     Status(oneshot::Sender<Status>),
-    /// The figures for `/metrics`.
+    /// Asks for the statistics for `/metrics`.
     Statistics(oneshot::Sender<coracle_engine::Statistics>),
-    /// The state, with the index and term of the last entry in it.
+    /// Asks for the current state, with the index and term of the last applied entry.
     State(oneshot::Sender<(View, (u64, u64))>),
-    /// The disk has failed: nothing is durable any more.
+    /// The disk has failed, so writes are no longer durable.
     Failed(String),
 }
 
@@ -67,11 +67,11 @@ impl From<coracle_disk::Event> for Message {
     }
 }
 
-/// A state on its way from one member to another.
+/// A snapshot in transit from one member to another.
 #[derive(Debug)]
 pub struct SentSnapshot {
     pub from: MemberId,
-    /// The message for Raft once the state has arrived.
+    /// The message to give to Raft once the snapshot has arrived.
     pub message: coracle_raft::Message,
     pub mark: SnapshotMark,
     pub state: Bytes,
@@ -85,7 +85,6 @@ pub struct Sender {
 }
 
 impl Sender {
-    /// One of the queues.
     pub fn queue(&self, priority: Priority) -> &mpsc::Sender<Message> {
         match priority {
             Priority::Urgent => &self.urgent,
@@ -93,26 +92,27 @@ impl Sender {
         }
     }
 
-    /// Waits for room in the message's queue. Returns false when the brain has ended.
+    /// Sends a message, waiting for space in its queue. Returns `false` if the control loop has
+    /// stopped.
     pub async fn send(&self, message: impl Into<Message>) -> bool {
         let message = message.into();
         self.queue(message.priority()).send(message).await.is_ok()
     }
 
-    /// Drops the message when its queue is full.
+    /// Sends a message, or drops it if its queue is full.
     pub fn try_send(&self, message: impl Into<Message>) {
         let message = message.into();
         let _ = self.queue(message.priority()).try_send(message);
     }
 
-    /// Blocks the thread until the message's queue has room.
+    /// Sends a message, blocking the thread until its queue has space.
     pub fn blocking_send(&self, message: impl Into<Message>) {
         let message = message.into();
         let _ = self.queue(message.priority()).blocking_send(message);
     }
 }
 
-/// The receiving ends.
+/// The receiving ends of the queues.
 #[derive(Debug)]
 pub struct Inbox {
     urgent: mpsc::Receiver<Message>,
@@ -121,7 +121,6 @@ pub struct Inbox {
 }
 
 impl Inbox {
-    /// Two empty queues.
     pub fn open() -> (Sender, Self) {
         let urgent = mpsc::channel(URGENT_MAX);
         let ordinary = mpsc::channel(INPUTS_MAX);
@@ -139,7 +138,7 @@ impl Inbox {
         )
     }
 
-    /// The next message, if one waits.
+    /// Returns the next message without waiting.
     pub fn try_recv(&mut self) -> Option<Message> {
         self.order.next(|priority| match priority {
             Priority::Urgent => self.urgent.try_recv().ok(),
@@ -147,8 +146,10 @@ impl Inbox {
         })
     }
 
-    /// Waits for the next message. A cancelled call loses none.
+    /// Waits for the next message. This method is cancel safe.
     pub async fn recv(&mut self) -> Option<Message> {
+        // `try_recv` applies the engine's ordering, which matters only if messages are already
+        // queued.
         if let Some(message) = self.try_recv() {
             return Some(message);
         }
@@ -166,8 +167,8 @@ impl Inbox {
 }
 
 impl SentSnapshot {
-    /// Gives the state to a brain, and waits until it is decoded and durable. Returns false after a
-    /// failure.
+    /// Hands the snapshot to a control loop, and waits until it is decoded and durable. Returns
+    /// `false` on failure.
     pub async fn deliver(self, brain: &mpsc::Sender<Message>) -> bool {
         let (reply, kept) = oneshot::channel();
         brain

@@ -1,5 +1,5 @@
-//! What every part of a running member shares: its replica of the state, its clock, its metrics and
-//! the error type.
+//! The foundation that every part of a running member shares: its replica of the state, its clock,
+//! its metrics and the error type.
 //!
 //! Read the modules in this order:
 //!

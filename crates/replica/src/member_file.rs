@@ -1,6 +1,6 @@
-//! The member of a data directory: its id, its name, and its last known peers.
+//! Records which member a data directory belongs to: its ID, its name, and its last known peers.
 //!
-//! A plain file beside the log. It holds no secret, and a start reads it before the log.
+//! This is a plain file next to the log. It holds no secrets, and startup reads it before the log.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -22,38 +22,38 @@ const FORMAT: u32 = 1;
 pub struct MemberFile {
     format: u32,
     pub id: MemberId,
-    /// The member's name, and its node's.
+    /// The name of the member and of its node.
     pub name: String,
-    /// Whether it joined a cluster that others had founded.
+    /// Whether the member joined an existing cluster rather than founding one.
     pub joined: bool,
-    /// The list of members as this one knew it last.
+    /// The member list as this member last saw it.
     pub members: Vec<MemberRecord>,
-    /// Addresses that reached a member and are not in its record, such as a router's forwarded
-    /// port. The key is the member's id.
+    /// Working addresses that are not in a member's record, such as a port forwarded by a router,
+    /// keyed by member ID.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub forwarded: BTreeMap<u64, String>,
-    /// Where it listened last.
+    /// The address that the member last listened on.
     pub listen: Option<SocketAddr>,
-    /// Only a worker has these.
+    /// The certificates of a worker, or `None` for a full member.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub worker: Option<WorkerCertificates>,
 }
 
-/// What a worker gets in place of the cluster's keys. All of it is public, and the certificates are
-/// PEM.
+/// The certificates that a worker receives instead of the cluster's keys. They are all public and
+/// in PEM format.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 pub struct WorkerCertificates {
-    /// The worker's certificate for its peers.
+    /// The certificate that the worker presents to its peers.
     pub own: String,
     pub peer_authority: String,
-    /// The authority that the worker's join token named.
+    /// The CA that the worker's join token pinned.
     pub authority: String,
     /// The cluster's name in multicast DNS.
     pub short_name: String,
 }
 
 impl MemberFile {
-    /// The member file of the member that founds a cluster.
+    /// Creates the member file for a cluster's founder.
     pub fn founder(name: String) -> Self {
         Self {
             joined: false,
@@ -61,7 +61,7 @@ impl MemberFile {
         }
     }
 
-    /// The member file of a member that joins.
+    /// Creates the member file for a member that has joined a cluster.
     pub fn joined(id: MemberId, name: String, members: Vec<MemberRecord>) -> Self {
         Self {
             format: FORMAT,
@@ -75,7 +75,7 @@ impl MemberFile {
         }
     }
 
-    /// The member file that a directory names, if it names one.
+    /// Reads a directory's member file, if it has one.
     pub fn read(directory: &Path) -> Result<Option<Self>, Error> {
         let path = directory.join(FILE);
         let text = match fs::read(&path) {
@@ -85,6 +85,7 @@ impl MemberFile {
         };
         let damaged =
             |what: &str| Error::new(ErrorKind::Corrupt, format!("{} is {what}", path.display()));
+        // Read only the version first, so that a newer format is not reported as damage.
         let version: Version = serde_json::from_slice(&text)
             .map_err(|source| damaged("damaged").because(Remedy::PutBack.after(source)))?;
         if version.format > FORMAT {
@@ -99,8 +100,8 @@ impl MemberFile {
             .map_err(|source| damaged("damaged").because(Remedy::PutBack.after(source)))
     }
 
-    /// Refuses the directory of a worker. A damaged file passes, because a recovery must work
-    /// without it.
+    /// Fails if the directory belongs to a worker. A damaged file passes the check, because
+    /// recovery must work without it.
     pub fn check_is_full(directory: &Path, why: &str) -> Result<(), Error> {
         if Self::read(directory).is_ok_and(|file| file.is_some_and(|file| file.worker.is_some())) {
             return Err(Error::new(
@@ -111,7 +112,6 @@ impl MemberFile {
         Ok(())
     }
 
-    /// Keeps it.
     pub fn write(&self, directory: &DataDirectory) -> Result<(), Error> {
         let text = serde_json::to_string_pretty(self).unwrap_or_default();
         directory
@@ -120,20 +120,21 @@ impl MemberFile {
     }
 }
 
-/// The last listening address of a data directory's member. The other members look for it there.
+/// Returns the address that a data directory's member last listened on, which is where the other
+/// members will look for it.
 ///
 /// # Errors
 ///
-/// When the directory cannot be read, or has the format of a newer version.
+/// Fails if the directory cannot be read or was written by a newer version.
 pub fn last_address(directory: &Path) -> Result<Option<SocketAddr>, Error> {
     Ok(MemberFile::read(directory)?.and_then(|member_file| member_file.listen))
 }
 
-/// The other members as a data directory last recorded them, each as `NAME (ADDRESS:PORT)`.
+/// Returns the other members as last recorded in a data directory, each as `NAME (ADDRESS:PORT)`.
 ///
 /// # Errors
 ///
-/// When the directory cannot be read, or has the format of a newer version.
+/// Fails if the directory cannot be read or was written by a newer version.
 pub fn last_members(directory: &Path) -> Result<Vec<String>, Error> {
     let Some(member_file) = MemberFile::read(directory)? else {
         return Ok(Vec::new());

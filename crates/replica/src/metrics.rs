@@ -1,5 +1,5 @@
-//! The Prometheus metrics at `/metrics`, under etcd's and kube-apiserver's names where those have
-//! one. Each member has its own.
+//! A member's Prometheus metrics at `/metrics`. They use the same names as etcd and kube-apiserver
+//! where an equivalent exists.
 //!
 //! Only requests, disk times and peer traffic are counted here. Each scrape reads the other values
 //! from the view and the control plane.
@@ -27,10 +27,10 @@ use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
 use tokio::runtime::Handle;
 
-/// How many series each metric of requests has with a resource. Custom resources come and go, so
-/// their number is no bound.
+/// The maximum number of per-resource series in each request metric. Custom resources come and go,
+/// so the number of series would otherwise grow without limit.
 const SERIES_MAX: usize = 2048;
-/// kube-apiserver's buckets in seconds, thinned out, after three shorter ones.
+/// A subset of kube-apiserver's buckets, in seconds, preceded by three shorter ones.
 const REQUEST_BUCKETS: [f64; 15] = [
     0.000_25, 0.001, 0.002_5, 0.005, 0.025, 0.05, 0.1, 0.2, 0.4, 1.0, 2.0, 5.0, 10.0, 30.0, 60.0,
 ];
@@ -46,7 +46,7 @@ fn with<Metric: Clone + Default>(
     family.get_or_create_owned(&[(label, value.to_string())])
 }
 
-/// The labels of a request, and its code where the metric has one.
+/// A request's labels, and its status code if the metric includes it.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Series(RequestLabels, Option<u16>);
 
@@ -81,7 +81,7 @@ impl EncodeLabelSet for Series {
     }
 }
 
-/// The bytes of the messages between this machine and the members on others.
+/// Counts the bytes exchanged with members on other machines.
 #[derive(Debug, Default)]
 pub struct PeerTraffic {
     sent: By<Counter>,
@@ -98,7 +98,7 @@ impl PeerTraffic {
     }
 }
 
-/// A request in the count of those in flight, until it is dropped.
+/// A guard that counts a request as in flight until it is dropped.
 #[derive(Debug)]
 pub struct InFlight<'a>(&'a Gauge);
 
@@ -108,7 +108,6 @@ impl Drop for InFlight<'_> {
     }
 }
 
-/// A member's metrics.
 #[derive(Debug)]
 pub struct Metrics {
     requests: Family<Series, Counter>,
@@ -121,7 +120,7 @@ pub struct Metrics {
     mutating: Gauge,
     commits: Histogram,
     snapshots: Histogram,
-    /// The queues of the controllers that need IO.
+    /// The work queues of the controllers that need I/O.
     queues: Mutex<BTreeMap<&'static str, QueueStatistics>>,
     memory: By<Gauge>,
     containers: By<Gauge>,
@@ -160,8 +159,8 @@ impl Metrics {
         InFlight(gauge)
     }
 
-    /// Counts a request whose answer begins. Beyond [`SERIES_MAX`], a new series keeps only its
-    /// verb and its code.
+    /// Counts a request once its response starts. Beyond [`SERIES_MAX`], a new series keeps only
+    /// the verb and the status code.
     pub fn request(&self, labels: RequestLabels, code: u16, took: Duration) {
         let mut series = Series(labels, Some(code));
         if self
@@ -183,7 +182,7 @@ impl Metrics {
             .observe(took.as_secs_f64());
     }
 
-    /// Records a duration of the log's threads.
+    /// Records the duration of a log commit or a snapshot.
     pub fn disk(&self, timed: Timed) {
         match timed {
             Timed::Commit(took) => self.commits.observe(took.as_secs_f64()),
@@ -191,7 +190,7 @@ impl Metrics {
         }
     }
 
-    /// Records the queue of a controller that needs IO.
+    /// Records the queue statistics of a controller that needs I/O.
     pub(crate) fn queue(&self, name: &'static str, statistics: QueueStatistics) {
         self.queues
             .lock()
@@ -210,8 +209,8 @@ impl Metrics {
         with(&self.containers, "node", node).set(signed(heartbeat.usage.len()));
     }
 
-    /// The metrics as OpenMetrics. `plane` is `None` if the control plane does not answer, and its
-    /// metrics are then absent.
+    /// Renders the metrics in OpenMetrics format. `plane` is `None` if the control plane did not
+    /// respond, in which case its metrics are omitted.
     pub fn text(
         &self,
         (options, view): (&ServerOptions, &View),
@@ -287,8 +286,8 @@ impl Metrics {
     }
 }
 
-/// The answer to a scrape: OpenMetrics for a client that asks for it, otherwise Prometheus' text
-/// format, as from kube-apiserver.
+/// Builds the response to a scrape. Like kube-apiserver, it uses OpenMetrics if the client asks for
+/// it, and the Prometheus text format otherwise.
 pub fn negotiate(open_metrics: String, accept: Option<&str>) -> Response {
     let (content_type, text) =
         if accept.is_some_and(|accept| accept.contains("application/openmetrics-text")) {
@@ -297,7 +296,7 @@ pub fn negotiate(open_metrics: String, accept: Option<&str>) -> Response {
                 open_metrics,
             )
         } else {
-            // The older format names a counter as its samples do, and has no mark at its end.
+            // The older format includes `_total` in a counter's name, and has no `# EOF` marker.
             let mut text = open_metrics.trim_end_matches("# EOF\n").to_owned();
             for name in open_metrics
                 .lines()

@@ -1,7 +1,8 @@
-//! The driver of the controllers that need IO: the signer, volumes, copies of images, starts from
-//! zero, and the aggregator's checks and sweeps.
+//! The driver for controllers that need I/O: the signer, volumes, image copies, scale from zero,
+//! and the aggregator's checks and sweeps.
 //!
-//! A [`MemberManager`] decides for each. This loop gives it views and time, and does its jobs.
+//! A [`MemberManager`] makes the decisions for each controller. This loop feeds it views and the
+//! time, and runs its jobs.
 
 use std::sync::Arc;
 
@@ -21,7 +22,7 @@ use tracing::Instrument as _;
 use crate::metrics::Metrics;
 use crate::replica::Replica;
 
-/// The handles of a member that such a controller uses.
+/// The member's handles that a controller with I/O needs.
 #[derive(Debug)]
 pub struct Reconciler {
     views: watch::Receiver<View>,
@@ -45,8 +46,8 @@ impl Reconciler {
         }
     }
 
-    /// Runs a controller until the member stops. `wanted` has the keys that no watch gives, and
-    /// `call` does the controller's IO.
+    /// Runs a controller until the member stops. `wanted` yields keys to reconcile that no watch
+    /// provides, and `call` performs the controller's I/O.
     pub async fn run<C: MemberController, Calling: Future<Output = C::Answer>>(
         self,
         controller: C,
@@ -84,6 +85,7 @@ impl Reconciler {
                 };
                 jobs.push(doing.instrument(span));
             }
+            // Do not keep an old revision of the state alive while waiting.
             drop(view);
             metrics.queue(C::NAME, manager.statistics());
             let wait = manager

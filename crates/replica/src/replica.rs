@@ -1,8 +1,8 @@
-//! A member's replica of the state, as other threads see it: the brain's published values, reads
-//! and proposals.
+//! A member's replica of the state, as other threads see it: the values that the control loop
+//! publishes, reads, and proposals.
 //!
-//! The machines of `coracle-engine` decide what a read, a proposal or an update waits for. This
-//! file only waits.
+//! The state machines in `coracle-engine` decide what a read, a proposal or an update waits for.
+//! This module only does the waiting.
 
 use std::convert::Infallible;
 use std::ops::ControlFlow;
@@ -25,44 +25,45 @@ use tokio_util::sync::CancellationToken;
 use crate::clock::Clock;
 use crate::inbox::{self, Message};
 
-/// How long a member that stops waits for another one to lead.
+/// How long a stopping member waits for another one to take over as leader.
 const HAND_OVER_WAIT: Duration = Duration::from_secs(1);
 
-/// The result of apply, or the answer to give without one.
+/// The result of applying a transaction, or the `Status` to return if there is no result.
 type Proposed = Result<Result<Applied, Refused>, Status>;
 
-/// The handle to a member's brain.
+/// A handle to a member's control loop.
 #[derive(Debug)]
 pub struct Replica {
     pub clock: Clock,
     pub brain: inbox::Sender,
-    /// The published views. Empty until the member is current, and closed when its brain ends.
+    /// The published views. The view is empty until the member has caught up, and the channel
+    /// closes when the control loop stops.
     pub views: watch::Receiver<View>,
-    /// The views that route this member's traffic. Unlike `views`, they have the stored state while
-    /// a starting member finds no majority.
+    /// The views used to route this member's traffic. Unlike `views`, they contain the stored state
+    /// while a starting member cannot find a majority.
     pub local_views: watch::Receiver<View>,
-    /// Whether this member leads and its controllers run.
+    /// Whether this member is the leader and is running its controllers.
     pub leads: watch::Receiver<bool>,
-    /// Cancelled when this member stops.
+    /// Canceled when this member stops.
     pub shutdown: CancellationToken,
-    /// Whether the member is a worker. Its views have only its own objects, and it writes with
-    /// [`Self::call`].
+    /// Whether the member is a worker. A worker's views contain only its own objects, and it writes
+    /// through [`Self::call`].
     pub is_worker: bool,
     readiness: AtomicU8,
     quorum_loss: watch::Sender<Option<QuorumLoss>>,
     last: watch::Sender<Last>,
 }
 
-/// The newest state of a member, whether or not it has heard a leader since its start.
+/// A member's latest state, whether or not it has heard from a leader since it started.
 #[derive(Debug)]
 struct Last {
     view: View,
     leader: Option<MemberId>,
-    /// The Raft group. A worker knows only its voters.
+    /// The Raft group. A worker knows only the voters.
     group: Membership,
 }
 
-/// The brain's ends of the channels that close with it.
+/// The control loop's ends of the channels, which close when the loop stops.
 #[derive(Debug)]
 pub struct Publisher {
     views: watch::Sender<View>,
@@ -86,7 +87,7 @@ impl Publisher {
             if last.group != *plane.membership() {
                 last.group.clone_from(plane.membership());
             }
-            // Nothing waits for this value.
+            // Nothing waits on this channel, so skip the notification.
             false
         });
         if plane.current_view().is_some() || loss.is_some() {
@@ -96,14 +97,14 @@ impl Publisher {
         if let Some(view) = plane.current_view() {
             self.views.send_if_modified(|current| follow(current, view));
         }
-        // The readiness lets requests skip the read barrier, so it follows the view.
+        // Readiness lets requests skip the read barrier, so it must be published after the view.
         replica
             .readiness
             .store(plane.readiness() as u8, Ordering::Release);
     }
 
-    /// Publishes a worker's objects, with the position of the full member that it follows, or the
-    /// reason why it follows none.
+    /// Publishes a worker's objects. `source` is the position of the full member that the worker
+    /// follows, or the reason that it follows none.
     pub fn publish_mirror(
         &self,
         replica: &Replica,
@@ -133,7 +134,7 @@ impl Publisher {
     }
 }
 
-/// Replaces a view of another revision, and returns whether it did.
+/// Replaces `current` if its revision differs, and returns whether it did.
 fn follow(current: &mut View, newest: &View) -> bool {
     let changed = current.revision() != newest.revision();
     if changed {
@@ -165,7 +166,7 @@ impl Published for Replica {
 }
 
 impl Replica {
-    /// The replica of a brain that has not stepped yet.
+    /// Creates the replica for a control loop that has not run yet.
     pub fn new(
         clock: Clock,
         brain: inbox::Sender,
@@ -201,7 +202,6 @@ impl Replica {
         )
     }
 
-    /// The time.
     pub fn now(&self) -> Now {
         self.clock.now()
     }
@@ -216,13 +216,14 @@ impl Replica {
         self.local_views.borrow().clone()
     }
 
-    /// Whether this member has caught up since its start. Ask before [`Self::view`], which is empty
-    /// until then.
+    /// Returns whether this member has caught up since it started. Check this before calling
+    /// [`Self::view`], which is empty until then.
     pub fn is_current(&self) -> bool {
         self.readiness() != Readiness::Starting
     }
 
-    /// Refuses on a worker what needs the cluster's keys or its whole state.
+    /// Fails on a worker. Use this to guard operations that need the cluster's keys or its full
+    /// state.
     pub fn check_is_full(&self) -> Result<(), Status> {
         let message = "this machine is a worker, which only runs pods; use a member that joined without --worker";
         if self.is_worker {
@@ -236,7 +237,7 @@ impl Replica {
         }
     }
 
-    /// The leader that this member knows of, and the voters.
+    /// Returns the known leader and the voters.
     pub fn leader_and_voters(&self) -> (Option<MemberId>, Vec<MemberId>) {
         let last = self.last.borrow();
         (last.leader, last.group.voters.clone())
@@ -247,15 +248,15 @@ impl Replica {
         self.last.borrow().group.clone()
     }
 
-    /// The member's Raft status; `None` when its brain has ended.
+    /// Returns the member's Raft status, or `None` if its control loop has stopped.
     pub async fn status(&self) -> Option<coracle_raft::Status> {
         let (reply, status) = oneshot::channel();
         self.brain.send(Message::Status(reply)).await;
         status.await.ok()
     }
 
-    /// Transfers the leadership before this member stops, and waits at most a second for it. That
-    /// spares the cluster an election timeout.
+    /// Transfers leadership before this member stops, waiting at most a second. This saves the
+    /// cluster an election timeout.
     pub async fn hand_over(&self) {
         let mut leads = self.leads.clone();
         let has_heir = |status: coracle_raft::Status| {
@@ -271,11 +272,12 @@ impl Replica {
             return;
         }
         if self.brain.send(Input::HandOver).await {
+            // This is best effort. If the transfer fails, the others hold an ordinary election.
             let _ = tokio::time::timeout(HAND_OVER_WAIT, leads.wait_for(|leads| !*leads)).await;
         }
     }
 
-    /// Waits until the view has everything that was acknowledged before now.
+    /// Waits until the view contains every write that was acknowledged before this call.
     pub async fn read(&self) -> Result<(), Status> {
         if !self.readiness().needs_barrier() {
             return Ok(());
@@ -283,14 +285,14 @@ impl Replica {
         self.barrier().await.map_err(|why| why.read_status())
     }
 
-    /// Has a full member answer a worker's call. Afterwards the view has the call's effect.
+    /// Sends a worker's call to a full member. When this returns, the view reflects the call.
     pub async fn call<T: serde::de::DeserializeOwned>(&self, call: Call) -> Result<T, Status> {
         let (reply, answer) = oneshot::channel();
         self.brain.send(Message::Call(call, reply)).await;
         wire::decode(&answer.await.map_err(|_| stopping())??).map_err(Status::internal)
     }
 
-    /// Runs an update that needs neither keys nor IO of its own.
+    /// Runs an update that needs neither keys nor its own I/O.
     pub async fn update<U>(&self, update: U) -> Result<U::Output, Status>
     where
         U: Update<Self, Call = Infallible>,
@@ -298,8 +300,8 @@ impl Replica {
         self.run_update(self, update, no_calls).await
     }
 
-    /// Runs an update to its end. `member` publishes this replica's state, and `call` does the
-    /// update's IO.
+    /// Runs an update to completion. `member` publishes this replica's state, and `call` performs
+    /// the update's I/O.
     pub async fn run_update<M, U, F>(
         &self,
         member: &M,
@@ -338,7 +340,7 @@ impl Replica {
             .await
     }
 
-    /// Proposes a transaction, and again when it certainly had no effect.
+    /// Proposes a transaction, retrying only when an attempt certainly had no effect.
     pub async fn propose_to_a_leader(&self, transaction: Transaction) -> Proposed {
         self.finish(Proposal::retrying(self, self.now().mono, transaction))
             .await
@@ -357,7 +359,7 @@ impl Replica {
         }
     }
 
-    /// Carries out the wait of a request or a proposal.
+    /// Performs the wait that a request or a proposal has asked for.
     pub async fn wait(&self, wait: Wait) -> Waited {
         match wait {
             Wait::Read => Waited::Read(self.barrier().await),
@@ -369,6 +371,8 @@ impl Replica {
                 transactions,
                 until,
             } => {
+                // Submit everything before waiting for any outcome, so that the transactions are
+                // replicated together.
                 let mut submitted = Vec::with_capacity(transactions.len());
                 for transaction in transactions {
                     submitted.push(self.submit(transaction).await);
@@ -411,7 +415,7 @@ impl Replica {
         }
     }
 
-    /// `None`: the brain has ended.
+    /// Submits a transaction. Returns `None` if the control loop has stopped.
     async fn submit(&self, transaction: Transaction) -> Option<oneshot::Receiver<ProposalOutcome>> {
         let (reply, outcome) = oneshot::channel();
         self.brain
@@ -426,6 +430,7 @@ impl Replica {
         until: Instant,
     ) -> Result<ProposalOutcome, Interrupted> {
         let outcome = submitted.ok_or(Interrupted::Closed)?;
+        // Prefer a known outcome over a simultaneous loss of quorum.
         tokio::select! {
             biased;
             outcome = self.clock.timeout_at(until, outcome) => {
@@ -435,7 +440,7 @@ impl Replica {
         }
     }
 
-    /// Waits until this member reaches no majority.
+    /// Waits until this member can no longer reach a majority.
     async fn quorum_lost(&self) -> Interrupted {
         let mut losses = self.quorum_loss.subscribe();
         // The sender lives as long as `self`, so the wait cannot fail.
@@ -448,12 +453,12 @@ impl Replica {
     }
 }
 
-/// The `call` of [`Replica::run_update`] for an update without IO of its own.
+/// The `call` argument of [`Replica::run_update`] for an update that does no I/O of its own.
 pub fn no_calls<A>(call: Infallible) -> std::future::Ready<A> {
     match call {}
 }
 
-/// The answer of a member that stops, to a request that has changed nothing.
+/// The response of a stopping member to a request that has not changed anything.
 pub fn stopping() -> Status {
     Interrupted::Closed.read_status()
 }

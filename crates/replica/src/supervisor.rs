@@ -1,4 +1,4 @@
-//! The end of a member: after a fault, after its removal, or by an order.
+//! Stops a member after a fault, after its removal, or on command.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -7,29 +7,28 @@ use coracle_raft::MemberId;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-/// An order to the embedding program about one of its members.
+/// A command to the embedding program about one of its members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Order {
-    /// Stop it.
     Stop(MemberId),
-    /// Start it again.
+    /// Restart a stopped member.
     Start(MemberId),
 }
 
-/// Stops a member, and its process where that has no other.
+/// Stops a member, and also its process if that has no other member.
 #[derive(Debug)]
 pub struct Supervisor {
-    /// Cancelled when this member stops.
+    /// Canceled when this member stops.
     pub member: CancellationToken,
-    /// Cancelled when every member of the process stops.
+    /// Canceled to stop every member in the process.
     pub process: CancellationToken,
     /// Whether the process has one member.
     pub is_single: bool,
-    /// The reason of the first member of the process that failed.
+    /// The error message of the first member in the process that failed.
     pub failure: Arc<OnceLock<String>>,
     /// Whether this member was removed from the cluster.
     pub removed: AtomicBool,
-    /// The queue of orders to the embedding program.
+    /// The queue of commands to the embedding program.
     pub orders: mpsc::Sender<Order>,
 }
 
@@ -37,6 +36,7 @@ impl Supervisor {
     /// Stops this member after a fatal error, and the process if it has no other member.
     pub fn fail(&self, why: String) {
         tracing::error!(why, "a member stops");
+        // Keep the first failure. Later ones may only be its consequences.
         let _ = self.failure.set(why);
         self.member.cancel();
         if self.is_single {
@@ -56,7 +56,7 @@ impl Supervisor {
     }
 }
 
-/// Runs a task in a task of its own, and reports the defect that ended it.
+/// Spawns `task` and waits for it, calling `fail` if it panics.
 pub async fn watched(
     name: &str,
     task: impl Future<Output = ()> + Send + 'static,

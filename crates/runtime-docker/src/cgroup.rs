@@ -1,8 +1,8 @@
-//! The cgroup of a pod whose containers share limits. Docker Engine puts containers below a parent,
-//! but sets no limits on that parent.
+//! The cgroup of a pod whose containers share limits. Docker Engine can place containers under a
+//! parent cgroup, but sets no limits on that parent.
 //!
-//! So this takes root and the Engine on the same machine. Pods without shared limits get no cgroup.
-//! Every function may block.
+//! Setting them here requires root, and the Engine on the same machine. Pods without shared limits
+//! get no cgroup. Every function may block.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -20,13 +20,13 @@ const ROOT: &str = "/sys/fs/cgroup";
 pub(crate) struct PodCgroup {
     root: PathBuf,
     name: String,
-    /// The Engine's cgroup driver is systemd, which would undo writes to the files.
+    /// Whether the Engine's cgroup driver is systemd, which would undo direct writes to the files.
     by_systemd: bool,
 }
 
 impl PodCgroup {
-    /// Finds the Engine's driver by the place of the pod's sandbox. That also proves that this
-    /// process sees the Engine's cgroups.
+    /// Detects the Engine's cgroup driver from the location of the sandbox's cgroup. That also
+    /// proves that this process can see the Engine's cgroups.
     pub(crate) fn beside(pod: &Uid, sandbox_id: &str) -> Result<Self, String> {
         let cgroup = Self {
             root: ROOT.into(),
@@ -48,7 +48,7 @@ impl PodCgroup {
         Err("spec.resources.limits over several containers takes a node that runs as root beside Docker Engine".into())
     }
 
-    /// The `CgroupParent` of the pod's containers.
+    /// Returns the `CgroupParent` for the pod's containers.
     pub(crate) fn parent(&self) -> String {
         if self.by_systemd {
             self.name.clone()
@@ -57,8 +57,8 @@ impl PodCgroup {
         }
     }
 
-    /// Makes the cgroup if it is missing, and sets its limits. A memory limit below the use is
-    /// refused.
+    /// Creates the cgroup if necessary and sets its limits. A memory limit below the current usage
+    /// is rejected.
     pub(crate) fn limit(&self, limits: SharedLimits) -> Result<(), String> {
         self.check(limits)?;
         let set = if self.by_systemd {
@@ -69,7 +69,7 @@ impl PodCgroup {
         set.map_err(|error| format!("cannot limit the cgroup {}: {error}", self.name))
     }
 
-    /// Refuses a memory limit below the use.
+    /// Rejects a memory limit below the current usage.
     pub(crate) fn check(&self, limits: SharedLimits) -> Result<(), String> {
         check_memory_limit("pod", limits.memory, self.working_set().unwrap_or(0))
     }
@@ -90,7 +90,7 @@ impl PodCgroup {
         self.hierarchy(controller).join(&self.name)
     }
 
-    /// The bytes in use, without the file cache that the kernel can drop.
+    /// Returns the bytes in use, excluding the file cache that the kernel can drop.
     fn working_set(&self) -> Option<u64> {
         let (used, idle) = if self.is_version_2() {
             ("memory.current", "inactive_file ")
@@ -122,8 +122,8 @@ impl PodCgroup {
             memory.join("memory.limit_in_bytes"),
             text(limits.memory, "-1"),
         )?;
-        // Version 1 refuses a quota below that of a child. The resize of the last such container
-        // lowers it.
+        // cgroup v1 rejects a quota below that of any child. Resizing the last such container
+        // lowers it the rest of the way.
         let children = fs::read_dir(&cpu)?
             .flatten()
             .filter_map(|child| number(&child.path().join("cpu.cfs_quota_us")));
@@ -151,7 +151,7 @@ impl PodCgroup {
     }
 }
 
-/// Removes the cgroups of pods whose containers are gone, where they have any.
+/// Removes the cgroups, if any, of pods whose containers have been removed.
 pub(crate) async fn remove(pods: impl IntoIterator<Item = Uid>) {
     let names: Vec<String> = pods.into_iter().map(|pod| name(&pod)).collect();
     let removing = move || {
@@ -168,6 +168,8 @@ pub(crate) async fn remove(pods: impl IntoIterator<Item = Uid>) {
                 .flatten()
                 .flatten()
                 .map(|entry| entry.path());
+            // Try every v1 hierarchy and the v2 root. Most do not have the cgroup, so errors are
+            // expected.
             for hierarchy in hierarchies.chain([ROOT.into()]) {
                 let _ = fs::remove_dir(hierarchy.join(&name));
             }
@@ -176,7 +178,8 @@ pub(crate) async fn remove(pods: impl IntoIterator<Item = Uid>) {
     let _ = tokio::task::spawn_blocking(removing).await;
 }
 
-/// A dash in the name of a slice would mean one more level.
+/// Returns the name of a pod's slice. Dashes are replaced, because systemd treats each one as a
+/// level of nesting.
 fn name(pod: &Uid) -> String {
     format!(
         "coracle_pod_{}.slice",

@@ -1,5 +1,5 @@
-//! UDP to a pod. The runtime port carries datagrams in a byte stream, each with a two-byte length
-//! prefix.
+//! UDP to a pod. The runtime interface carries datagrams in a byte stream, each with a two-byte
+//! length prefix.
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -9,12 +9,12 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
 use tokio::net::UdpSocket;
 use tokio_util::compat::TokioAsyncReadCompatExt as _;
 
-/// The largest datagram.
+/// The maximum size of a datagram.
 const DATAGRAM_MAX: usize = 65_535;
-/// How many bytes of datagrams wait in each direction: a few of the largest.
+/// The buffer size in each direction, which holds a few datagrams of the maximum size.
 const BUFFER_BYTES: usize = 4 * DATAGRAM_MAX;
 
-/// A datagram channel to an address, which lives as long as the stream.
+/// Opens a datagram channel to an address. The socket lives as long as the stream.
 pub(crate) async fn open(address: SocketAddr) -> io::Result<ByteStream> {
     let any: SocketAddr = match address {
         SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
@@ -25,7 +25,7 @@ pub(crate) async fn open(address: SocketAddr) -> io::Result<ByteStream> {
     Ok(through(socket))
 }
 
-/// The datagram channel of a connected socket, which lives as long as the stream.
+/// Wraps a connected socket in a datagram channel. The socket lives as long as the stream.
 pub(crate) fn through(socket: UdpSocket) -> ByteStream {
     let (ours, theirs) = tokio::io::duplex(BUFFER_BYTES);
     tokio::spawn(async move {
@@ -34,7 +34,7 @@ pub(crate) fn through(socket: UdpSocket) -> ByteStream {
     Box::pin(theirs.compat())
 }
 
-/// Carries datagrams between a stream and a socket until the stream ends.
+/// Relays datagrams between a stream and a socket until the stream ends.
 async fn carry(socket: &UdpSocket, stream: DuplexStream) -> io::Result<()> {
     let (mut from, mut to) = tokio::io::split(stream);
     let sending = async {
@@ -42,13 +42,15 @@ async fn carry(socket: &UdpSocket, stream: DuplexStream) -> io::Result<()> {
             let length = from.read_u16().await?;
             let mut datagram = vec![0; usize::from(length)];
             from.read_exact(&mut datagram).await?;
-            // A refused datagram is lost.
+            // UDP is unreliable anyway, so drop a datagram that cannot be sent.
             let _ = socket.send(&datagram).await;
         }
     };
     let receiving = async {
         let mut buffer = vec![0; DATAGRAM_MAX];
         loop {
+            // An error here usually reports that an earlier datagram was refused. The socket is
+            // still usable.
             if let Ok(length) = socket.recv(&mut buffer).await {
                 to.write_u16(length as u16).await?;
                 to.write_all(&buffer[..length]).await?;

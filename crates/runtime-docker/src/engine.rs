@@ -1,4 +1,5 @@
-//! The connection to Docker Engine. The runtime reconnects after a loss and reports each change.
+//! The connection to Docker Engine. The runtime reconnects after losing it, and reports each
+//! change.
 
 use std::path::PathBuf;
 use std::sync::OnceLock;
@@ -9,31 +10,30 @@ use bollard::errors::Error;
 use bollard::{API_DEFAULT_VERSION, Docker};
 use tokio::sync::watch;
 
-/// How long a request may take that is no pull and follows nothing, in seconds. Docker takes
-/// minutes to create a container on a slow disk.
+/// The timeout in seconds for requests other than pulls and streams. Docker can take minutes to
+/// create a container on a slow disk.
 const REQUEST_SECONDS: u64 = 300;
-/// How long to wait before the Engine is tried again.
+/// The delay between attempts to reach the Engine.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// How long a pod's operation waits for an Engine that was lost.
+/// How long a pod operation waits for the Engine to come back.
 const RETURN_WAIT: Duration = Duration::from_mins(1);
 
-/// The Engine as it is now: connected, or why not.
+/// The connected client, or the reason why there is none.
 type State = Result<Docker, String>;
 
-/// The Engine.
 #[derive(Debug)]
 pub(crate) struct Engine {
     socket: PathBuf,
     state: watch::Sender<State>,
-    /// It was connected before.
+    /// Whether the Engine has ever been connected.
     was_there: AtomicBool,
-    /// The folder of its images and containers, once it has named it.
+    /// The Engine's data directory for images and containers, once it is known.
     pub(crate) root: OnceLock<PathBuf>,
 }
 
 impl Engine {
-    /// An Engine that was not looked for yet.
+    /// Creates a handle without connecting.
     pub(crate) fn new(socket: PathBuf) -> Self {
         let why = format!("Docker Engine at {} was not asked yet", socket.display());
         Self {
@@ -44,13 +44,13 @@ impl Engine {
         }
     }
 
-    /// The client, or the sentence that says why there is none.
+    /// Returns the client, or the reason why there is none.
     pub(crate) fn client(&self) -> State {
         self.state.borrow().clone()
     }
 
-    /// The client. Waits a while for a lost Engine, so that a short restart does not put its pods
-    /// into a longer back-off.
+    /// Returns the client, waiting a while if the connection was lost. This keeps a short Engine
+    /// restart from putting pods into a longer backoff.
     pub(crate) async fn awaited(&self) -> State {
         if self.client().is_err() && self.was_there.load(Ordering::Relaxed) {
             let _ = tokio::time::timeout(RETURN_WAIT, self.connected()).await;
@@ -58,19 +58,20 @@ impl Engine {
         self.client()
     }
 
-    /// The client, once there is one.
+    /// Waits until there is a client, and returns it.
     pub(crate) async fn connected(&self) -> Docker {
         let mut state = self.state.subscribe();
         loop {
             if let Ok(client) = &*state.borrow_and_update() {
                 return client.clone();
             }
-            // The sender is this Engine's own: it does not go before it.
+            // This cannot fail, because `self` owns the sender.
             let _ = state.changed().await;
         }
     }
 
-    /// Looks for the Engine once: the client and the Engine's version, as in `docker://28.1.0`.
+    /// Tries to connect once. Returns the client and the Engine's version, such as
+    /// `docker://28.1.0`.
     pub(crate) async fn connect(&self) -> Result<(Docker, String), String> {
         let found = self.try_connect().await;
         self.was_there.fetch_or(found.is_ok(), Ordering::Relaxed);
@@ -85,8 +86,8 @@ impl Engine {
 
     async fn try_connect(&self) -> Result<(Docker, String), String> {
         let at = self.socket.display();
-        // The client's own error does not tell a socket that is missing from one that may not be
-        // opened.
+        // Probe the socket first, because the client's error does not distinguish a missing socket
+        // from a permission problem.
         tokio::net::UnixStream::connect(&self.socket)
             .await
             .map_err(|error| {
@@ -115,7 +116,7 @@ impl Engine {
             .map_err(failed)?;
         let client = client.negotiate_version().await.map_err(failed)?;
         // bollard 0.21.1 drops the negotiated version from each path, so a newer Engine would
-        // answer in its own.
+        // respond with its own API version. Add the prefix back.
         let prefix = format!("/v{}", client.client_version());
         let client = client.with_request_modifier(move |mut request| {
             let mut parts = request.uri().clone().into_parts();
@@ -137,23 +138,22 @@ impl Engine {
         Ok((client, format!("docker://{version}")))
     }
 
-    /// The Engine does not answer any more.
+    /// Records that the Engine no longer responds.
     pub(crate) fn lost(&self, why: String) {
         let _ = self.state.send_replace(Err(why));
     }
 
-    /// Where it is.
     pub(crate) fn socket(&self) -> String {
         self.socket.display().to_string()
     }
 }
 
-/// Waits before another try.
+/// Waits before a retry.
 pub(crate) async fn pause() {
     tokio::time::sleep(RETRY).await;
 }
 
-/// Docker's own sentence, where it answered with one.
+/// Formats an error, using Docker's own message if it sent one.
 pub(crate) fn sentence(error: &Error) -> String {
     match error {
         Error::DockerResponseServerError { message, .. } => {
@@ -176,12 +176,13 @@ pub(crate) fn sentence(error: &Error) -> String {
     }
 }
 
-/// Whether Docker said that there is no such thing.
+/// Returns whether Docker reported that the object does not exist.
 pub(crate) fn is_missing(error: &Error) -> bool {
     has_status(error, 404)
 }
 
-/// Whether Docker said that it is so already, or in use.
+/// Returns whether Docker reported a conflict, for example that the object already exists or is in
+/// use.
 pub(crate) fn is_conflict(error: &Error) -> bool {
     has_status(error, 409)
 }

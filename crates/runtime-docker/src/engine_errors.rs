@@ -1,8 +1,9 @@
 //! Recognizes Docker Engine's errors by their text.
 //!
-//! The Engine reports these causes under generic status codes, or passes on a registry's own words.
+//! The Engine reports these errors with generic status codes, or passes on a registry's own
+//! message.
 
-/// Whether a registry refused access to an image.
+/// Returns whether a registry denied access to an image.
 pub(crate) fn is_refusal(error: &str) -> bool {
     says_denied(error)
         || [
@@ -14,12 +15,14 @@ pub(crate) fn is_refusal(error: &str) -> bool {
         .any(|words| error.contains(words))
 }
 
-/// Whether a refusal says so plainly. Others only name the missing HTTP credentials.
+/// Returns whether a denial says so explicitly. Other denials only mention missing HTTP
+/// credentials.
 pub(crate) fn says_denied(error: &str) -> bool {
     error.contains("denied")
 }
 
-/// Whether a registry may not have an image. Registries also refuse access to unknown names.
+/// Returns whether the registry might not have the image. Registries also deny access to unknown
+/// names.
 pub(crate) fn is_unknown_image(error: &str) -> bool {
     is_refusal(error)
         || ["not found", "manifest unknown", "name unknown"]
@@ -27,17 +30,17 @@ pub(crate) fn is_unknown_image(error: &str) -> bool {
             .any(|words| error.contains(words))
 }
 
-/// Whether an image exists, but not for this machine's platform.
+/// Returns whether the image exists, but not for this machine's platform.
 pub(crate) fn is_other_platform(error: &str) -> bool {
     error.contains("no matching manifest") || error.contains("no match for platform")
 }
 
-/// Whether a new network's address range overlaps that of an existing one.
+/// Returns whether a new network's address range overlaps that of an existing one.
 pub(crate) fn is_overlapping_range(error: &str) -> bool {
     error.contains("overlap")
 }
 
-/// Whether another request is already removing a container.
+/// Returns whether another request is already removing the container.
 pub(crate) fn is_being_removed(error: &str) -> bool {
     error.contains("is already in progress")
 }

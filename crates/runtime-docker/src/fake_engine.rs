@@ -1,4 +1,4 @@
-//! For tests: an Engine with scripted answers, and a host that records its input.
+//! Test doubles: an Engine with scripted responses, and a host that records its input.
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
@@ -18,7 +18,7 @@ use crate::engine::Engine;
 pub(crate) type Answer = (u16, Vec<u8>);
 type Answers = dyn Fn(&str) -> Answer + Send + Sync;
 
-/// An Engine of version 20.10, unless it says otherwise, on a socket of its own.
+/// A fake Engine on its own socket. It reports version 20.10 unless scripted otherwise.
 pub(crate) struct FakeEngine {
     pub(crate) socket: PathBuf,
     asked: Arc<Mutex<Vec<String>>>,
@@ -26,7 +26,7 @@ pub(crate) struct FakeEngine {
 }
 
 impl FakeEngine {
-    /// An Engine that answers requests by their method, path and query, as in
+    /// Starts an Engine that passes each request to `answers` as a method, path and query, such as
     /// `GET /images/web/json`.
     pub(crate) fn new(answers: impl Fn(&str) -> Answer + Send + Sync + 'static) -> Self {
         let folder = tempfile::tempdir().unwrap();
@@ -51,7 +51,7 @@ impl FakeEngine {
         Engine::new(self.socket.clone()).connect().await.unwrap().0
     }
 
-    /// The requests so far that begin like this.
+    /// Returns the number of requests so far that start with `beginning`.
     pub(crate) fn asked(&self, beginning: &str) -> usize {
         self.asked
             .lock()
@@ -78,8 +78,8 @@ async fn serve(mut client: UnixStream, asked: Arc<Mutex<Vec<String>>>, answers: 
         .trim_end_matches(" HTTP/1.1")
         .split_once(' ')
         .unwrap();
-    // `/v1.41/images` is `/images`.
-    // The negotiation has no version yet, and a terminal's log is the same in all.
+    // Check and strip the version prefix, so that `/v1.41/images` becomes `/images`. Only version
+    // negotiation and a terminal's log, which is the same in all versions, may omit it.
     assert!(
         path.starts_with("/v1.") || path == "/version" || path.contains("/logs?"),
         "{path} names no version"
@@ -103,7 +103,7 @@ async fn serve(mut client: UnixStream, asked: Arc<Mutex<Vec<String>>>, answers: 
     let _ = client.write_all(&[head.as_bytes(), &body].concat()).await;
 }
 
-/// A host that keeps container output.
+/// A host that records container output.
 #[derive(Debug, Default)]
 pub(crate) struct FakeHost {
     /// Standard output, then standard error.

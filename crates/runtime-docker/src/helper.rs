@@ -1,6 +1,6 @@
-//! A helper is this program in a container, as root in the machine's network. It makes the changes
-//! that this process may not. It may change the network and nothing else. Its input ends with this
-//! process, and it with its input.
+//! The helper: a copy of this binary that runs in a container, as root in the host's network
+//! namespace. It makes the network changes that this process lacks permission for, and can change
+//! nothing else. Its stdin closes when this process exits, and the helper then exits too.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -17,35 +17,37 @@ use crate::engine::{Engine, sentence};
 use crate::machine::{self, Errand};
 use crate::watch;
 
-/// Where the container has this program.
+/// The path of the binary inside the container.
 const PROGRAM: &str = "/helper";
-/// To change the network; and to run a program that only its owner may read.
+/// `NET_ADMIN` to change the network, and `DAC_OVERRIDE` to run a binary that only its owner may
+/// read.
 const CAPABILITIES: [&str; 2] = ["NET_ADMIN", "DAC_OVERRIDE"];
-/// How many bytes wait for either side.
+/// The buffer size in each direction, in bytes.
 const BUFFER: usize = 64 << 10;
-/// How long it may take to end once its input has ended.
+/// How long the helper may take to exit after its stdin has closed.
 const END_WAIT: Duration = Duration::from_secs(5);
 
 /// The options of a helper.
 #[derive(Clone, Debug)]
 pub struct HelperOptions {
-    /// The Engine's socket.
+    /// The path of the Engine's socket.
     pub socket: PathBuf,
     /// The cluster's unique name on this Engine.
     pub cluster: String,
-    /// The arguments by which this program knows that it is the helper.
+    /// The arguments that tell the binary to act as the helper.
     pub arguments: Vec<String>,
 }
 
-/// Starts a helper, and gives its input and output. It ends when the input is closed or this
-/// process ends; the output's end says that nothing of it is left.
+/// Starts a helper and returns a stream connected to its stdin and stdout. The helper exits when
+/// its stdin is closed or this process exits. EOF on the stream means that the helper has been
+/// removed.
 ///
 /// # Errors
 ///
-/// The reason why the helper did not start.
+/// Returns the reason why the helper did not start.
 pub fn start_helper(options: HelperOptions) -> BoxFuture<'static, Result<ByteStream, String>> {
     Box::pin(async move {
-        // In a task, which does not stop half-way when the caller is cancelled.
+        // Spawn a task, so that canceling the caller does not abandon the start halfway.
         let starting = tokio::spawn(async move { start(&options).await });
         starting
             .await
@@ -87,8 +89,8 @@ async fn start(options: &HelperOptions) -> Result<ByteStream, String> {
     }
 }
 
-/// Where the program's file is now. After an upgrade Linux calls the running one deleted, and its
-/// successor has the name.
+/// Returns the current path of the binary. After an upgrade, Linux marks the running executable as
+/// deleted, and its replacement has the original name.
 fn current(program: PathBuf) -> PathBuf {
     let successor = program
         .to_str()
@@ -97,7 +99,7 @@ fn current(program: PathBuf) -> PathBuf {
     successor.filter(|path| path.exists()).unwrap_or(program)
 }
 
-/// Carries the helper's input and output until it has ended, and removes it.
+/// Relays the helper's stdin and stdout until it exits, and then removes its container.
 async fn carry(docker: Docker, id: String, attached: AttachContainerResults, stream: DuplexStream) {
     let AttachContainerResults {
         mut output,
@@ -118,7 +120,8 @@ async fn carry(docker: Docker, id: String, attached: AttachContainerResults, str
                         String::from_utf8_lossy(&message).trim_end()
                     );
                 }
-                // A process that does not listen any more has closed its input, too.
+                // Ignore the error. A caller that has stopped reading has also closed the helper's
+                // stdin.
                 LogOutput::StdOut { message } => _ = said.write_all(&message).await,
                 LogOutput::StdIn { .. } | LogOutput::Console { .. } => {}
             }

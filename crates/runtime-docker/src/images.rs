@@ -1,4 +1,4 @@
-//! Images in Docker's own store: looked up, pulled, and the one of sandboxes loaded.
+//! Images in Docker's own store: lookup, pulling, and loading the sandbox image.
 
 use std::time::{Duration, Instant};
 
@@ -26,30 +26,30 @@ mod origin;
 pub(crate) use fetched::Fetched;
 pub(crate) use load::load;
 
-/// How long a pull may go without any news.
+/// How long a pull may go without reporting progress.
 const PROGRESS_WAIT: Duration = Duration::from_mins(1);
 
-/// An image of Docker's store.
+/// An image in Docker's store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DockerImage {
-    /// One of its names.
+    /// One of the image's names.
     pub name: String,
-    /// `sha256:` and Docker's id of it.
+    /// Docker's ID for the image, starting with `sha256:`.
     pub id: String,
-    /// Its size in bytes.
+    /// The size in bytes.
     pub size: u64,
-    /// When it was made, in seconds since 1970.
+    /// The creation time, in seconds since the Unix epoch.
     pub created: i64,
 }
 
-/// The image of this name, if Docker has it and no registry has to be asked for it.
+/// Returns the image with this name if Docker has it and the policy requires no pull.
 pub(crate) async fn present(docker: &Docker, name: &str, policy: PullPolicy) -> Option<ImageInfo> {
     let found = look(docker, name).await.ok()??;
     suffices(docker, name, &found, policy).then(|| info(name, &found, None))
 }
 
-/// Docker's image with this name. It gets its tag, because Docker takes a word like `cafe` for the
-/// beginning of an id, too.
+/// Looks up an image by name. The tag is made explicit, because Docker would also treat a bare word
+/// like `cafe` as an ID prefix.
 async fn look(docker: &Docker, name: &str) -> Result<Option<ImageInspect>, Error> {
     match docker.inspect_image(&tagged(name)).await {
         Ok(found) => Ok(Some(found)),
@@ -58,15 +58,15 @@ async fn look(docker: &Docker, name: &str) -> Result<Option<ImageInspect>, Error
     }
 }
 
-/// Whether an image is used as it is: always, unless a registry may have a newer one. One that was
-/// built here is never asked for, so that no foreign image of the same name takes its place.
+/// Returns whether the local image can be used without a pull. A locally built image is never
+/// pulled, even with `Always`, so that a foreign image of the same name cannot replace it.
 fn suffices(docker: &Docker, name: &str, found: &ImageInspect, policy: PullPolicy) -> bool {
     policy != PullPolicy::Always
         || origin::of(name, found, &docker.client_version()) == Origin::Machine
 }
 
-/// Looks an image up, and pulls it if the policy requires. It tries these logins and then pulls
-/// anonymously. `fetching` runs first and returns further logins.
+/// Looks up an image, and pulls it if the policy requires. Each login is tried in turn, and
+/// anonymous access last. `fetching` is called before the pull and returns additional logins.
 pub(crate) async fn pull(
     docker: &Docker,
     known: &Fetched,
@@ -89,13 +89,14 @@ pub(crate) async fn pull(
     let mut fetched = Err(String::new());
     for login in logins.iter().map(Some).chain([None]) {
         fetched = fetch(docker, image, login).await;
-        // Another login helps only after a refusal.
+        // Another login can only help if access was denied.
         if !fetched.as_ref().is_err_and(|error| is_refusal(error)) {
             break;
         }
     }
     if let Err(error) = fetched {
-        // Where the Engine does not say where an image came from, the registry's answer does.
+        // If the Engine does not know the image's origin, infer it: an image that the registry does
+        // not know and this node never pulled was built here.
         let built = there.filter(|found| {
             is_unknown_image(&error)
                 && origin::of(image, found, &docker.client_version()) == Origin::Unknown
@@ -159,8 +160,8 @@ fn with_way_out(image: &str, error: &str) -> String {
         .split_once('/')
         .is_some_and(|(host, _)| host.contains(['.', ':']));
     if image.contains('@') || (names_registry && is_refusal(error)) {
-        // A user cannot build an image with a given digest, and a private registry's image needs a
-        // login.
+        // The advice does not apply: an image with a given digest cannot be built, and an image in
+        // a private registry needs a login.
         return error.to_owned();
     }
     format!(
@@ -168,7 +169,8 @@ fn with_way_out(image: &str, error: &str) -> String {
     )
 }
 
-/// Why an image was not pulled. Docker says of some refusals only which word of HTTP was missing.
+/// Rewords a denial that only mentions missing HTTP credentials, so that it clearly says "access
+/// denied".
 fn denied(image: &str, error: String) -> String {
     if is_refusal(&error) && !says_denied(&error) {
         return format!(
@@ -178,7 +180,7 @@ fn denied(image: &str, error: String) -> String {
     error
 }
 
-/// Docker pulls every tag of a name without one.
+/// Appends `:latest` to a name without a tag, because Docker would otherwise pull every tag.
 fn tagged(image: &str) -> String {
     let last = image.rsplit('/').next().unwrap_or(image);
     if last.contains([':', '@']) {
@@ -217,7 +219,7 @@ fn info(image: &str, found: &ImageInspect, took: Option<u64>) -> ImageInfo {
     }
 }
 
-/// An image's default user; empty: root.
+/// Returns an image's default user, where empty means root.
 pub(crate) async fn user(docker: &Docker, image: &str) -> Result<String, String> {
     let found = docker
         .inspect_image(&tagged(image))
@@ -229,7 +231,7 @@ pub(crate) async fn user(docker: &Docker, image: &str) -> Result<String, String>
         .unwrap_or_default())
 }
 
-/// The images that have a name, but for that of sandboxes.
+/// Lists the tagged images, except the sandbox image.
 pub(crate) async fn list(docker: &Docker) -> Result<Vec<DockerImage>, String> {
     let found = docker
         .list_images(None::<ListImagesOptions>)
@@ -255,7 +257,7 @@ pub(crate) async fn list(docker: &Docker) -> Result<Vec<DockerImage>, String> {
     Ok(images.collect())
 }
 
-/// Gives Docker the image of sandboxes.
+/// Loads the sandbox image into Docker.
 pub(crate) async fn load_sandbox(docker: &Docker) -> Result<(), String> {
     let architecture = docker
         .version()

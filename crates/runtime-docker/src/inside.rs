@@ -1,8 +1,8 @@
 //! Gives other parts of this process access to a pod: sockets in its network namespace, and the
-//! folders of its volumes.
+//! directories of its volumes.
 //!
-//! WebAssembly containers join the pod through these. A socket stays in the namespace of its
-//! creation, so only creating it needs a thread there.
+//! WebAssembly containers use these to join the pod. A socket stays in the namespace where it was
+//! created, so only its creation needs a thread in that namespace.
 
 use std::fs::File;
 use std::io;
@@ -23,28 +23,27 @@ use crate::runtime::DockerRuntime;
 use crate::shared::Shared;
 use crate::volume::{Backing, HostPath};
 
-/// Connections that wait to be accepted.
+/// The listen backlog.
 const BACKLOG: u32 = 1_024;
 
-/// The network of a pod.
+/// A handle to a pod's network namespace.
 #[derive(Clone, Debug)]
 pub struct PodNetwork(Arc<File>);
 
 /// A volume of a pod on this machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PodVolume {
-    /// Where it is.
     pub path: PathBuf,
-    /// The volume holds files from the cluster and is read-only.
+    /// Whether the volume holds files from the cluster and is therefore read-only.
     pub read_only: bool,
-    /// Its type, as `hostPath.type` has it.
+    /// The expected type, as in `hostPath.type`.
     pub expects: String,
-    /// The node's paths that it must not show.
+    /// The node's paths that the volume must not expose.
     pub protected: Vec<PathBuf>,
 }
 
 impl PodNetwork {
-    /// The one of a sandbox.
+    /// Opens the network namespace of a sandbox.
     async fn of(docker: &Docker, sandbox: &str) -> Result<Self, String> {
         let found = docker
             .inspect_container(sandbox, None::<InspectContainerOptions>)
@@ -60,6 +59,7 @@ impl PodNetwork {
             let network = Self(Arc::new(
                 File::open(&path).map_err(|error| format!("open {path}: {error}"))?,
             ));
+            // Enter the namespace once now, so that missing privileges are reported up front.
             network
                 .enter(|| Ok(()))
                 .map_err(|error| format!("enter {path}: {error}"))?;
@@ -73,7 +73,8 @@ impl PodNetwork {
         })
     }
 
-    /// Runs `work` in the pod's network, on a dedicated thread.
+    /// Runs `work` in the pod's network namespace. It gets a throwaway thread, because `setns`
+    /// affects the whole calling thread.
     fn enter<T: Send>(&self, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
         std::thread::scope(|scope| {
             let thread = std::thread::Builder::new()
@@ -88,12 +89,13 @@ impl PodNetwork {
         })
     }
 
-    /// Listens at an address of the pod; port 0 is any that is free. Another one that was opened so
-    /// and is about to be closed is not in its way.
+    /// Listens on an address of the pod. Port 0 picks a free port. An earlier listener from this
+    /// method that is about to close does not cause a conflict.
     ///
     /// # Errors
     ///
-    /// As listening fails: [`io::ErrorKind::AddrInUse`] where a container of the pod has the port.
+    /// Fails if the socket cannot listen, for example with [`io::ErrorKind::AddrInUse`] if one of
+    /// the pod's containers has the port.
     pub fn listen(&self, at: SocketAddr) -> io::Result<TcpListener> {
         self.enter(|| {
             let socket = new_socket(at, socket2::Type::STREAM)?;
@@ -102,16 +104,16 @@ impl PodNetwork {
         })
     }
 
-    /// Takes datagrams at an address of the pod, as above.
+    /// Like [`Self::listen`], but binds a UDP socket.
     ///
     /// # Errors
     ///
-    /// As binding a socket fails.
+    /// Fails if the socket cannot be bound.
     pub fn bind(&self, at: SocketAddr) -> io::Result<UdpSocket> {
         self.enter(|| Ok(new_socket(at, socket2::Type::DGRAM)?.into()))
     }
 
-    /// Connects to a port at the pod's loopback.
+    /// Connects to a port on the pod's loopback interface.
     pub(crate) async fn connect(&self, port: u16) -> io::Result<TcpStream> {
         let network = self.clone();
         let made = tokio::task::spawn_blocking(move || network.enter(TcpSocket::new_v4));
@@ -119,7 +121,7 @@ impl PodNetwork {
         socket.connect(loopback(port)).await
     }
 
-    /// A socket that sends datagrams to a port at the pod's loopback.
+    /// Returns a UDP socket connected to a port on the pod's loopback interface.
     pub(crate) async fn sender(&self, port: u16) -> io::Result<tokio::net::UdpSocket> {
         let network = self.clone();
         let made =
@@ -143,12 +145,12 @@ fn new_socket(at: SocketAddr, kind: socket2::Type) -> io::Result<socket2::Socket
     Ok(socket)
 }
 
-/// Has this thread be in a network.
+/// Moves the calling thread into a network namespace.
 fn join(network: &File) -> io::Result<()> {
     nix::sched::setns(network, nix::sched::CloneFlags::CLONE_NEWNET).map_err(io::Error::from)
 }
 
-/// The network of a pod that has a sandbox, found once for each sandbox.
+/// Returns the network namespace of a pod's sandbox, which is cached per sandbox.
 pub(crate) async fn network(shared: &Shared, pod: &Uid) -> Result<PodNetwork, String> {
     if let Some(known) = shared.network(pod) {
         return Ok(known);
@@ -160,13 +162,13 @@ pub(crate) async fn network(shared: &Shared, pod: &Uid) -> Result<PodNetwork, St
 }
 
 impl DockerRuntime {
-    /// The network of a pod, for guests that join its containers. The sandbox is started again
-    /// where it has ended.
+    /// Returns a pod's network, for guests that join its containers. The sandbox is restarted if it
+    /// has exited.
     ///
     /// # Errors
     ///
-    /// The pod has no network, or this process cannot enter it: it takes root, and the Engine's own
-    /// machine.
+    /// Fails if the pod has no network, or if this process cannot enter it. That requires running
+    /// as root on the same machine as the Engine.
     pub fn network_of<'a>(
         &'a self,
         sandbox: &'a Sandbox,
@@ -186,11 +188,11 @@ impl DockerRuntime {
         })
     }
 
-    /// Where a volume of a pod is.
+    /// Returns the location of a pod's volume.
     ///
     /// # Errors
     ///
-    /// Why it is nowhere on this machine.
+    /// Fails if the volume is not accessible on this machine.
     pub fn volume_of<'a>(
         &'a self,
         sandbox: &'a Sandbox,

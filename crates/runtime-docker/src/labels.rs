@@ -1,5 +1,5 @@
-//! The labels and names that distinguish our objects on the Engine. Nothing without our labels is
-//! ever touched.
+//! The labels and names that identify Coracle's objects in the Engine. Objects without these labels
+//! are never touched.
 
 use std::collections::HashMap;
 
@@ -9,22 +9,20 @@ use coracle_runtime::{ContainerId, Sandbox};
 use crate::options::DockerOptions;
 use crate::owner::Owner;
 
-/// The cluster; containers of other clusters on the same Engine have another.
+/// The cluster's name, which separates clusters that share an Engine.
 pub(crate) const CLUSTER: &str = "coracle.dev/cluster";
-/// The node.
 pub(crate) const NODE: &str = "coracle.dev/node";
 /// The owning process (`owner.rs`), on the objects of an in-memory cluster.
 pub(crate) const OWNER: &str = "coracle.dev/owner";
-/// The pod's uid.
 pub(crate) const POD_UID: &str = "coracle.dev/pod-uid";
 const NAMESPACE: &str = "coracle.dev/namespace";
 const POD: &str = "coracle.dev/pod";
 const CONTAINER: &str = "coracle.dev/container";
 const INSTANCE: &str = "coracle.dev/instance";
-/// The sandbox's fingerprint: another text means that it has to be made again.
+/// The sandbox's fingerprint. If it differs, the sandbox must be recreated.
 pub(crate) const SANDBOX: &str = "coracle.dev/sandbox";
 
-/// Docker's maps of labels are hash maps; nothing here depends on their order.
+/// Docker's label maps are hash maps. Nothing here depends on their order.
 pub(crate) type Labels = HashMap<String, String>;
 
 fn of_node(options: &DockerOptions) -> Labels {
@@ -34,7 +32,7 @@ fn of_node(options: &DockerOptions) -> Labels {
     ])
 }
 
-/// The labels of the node's network.
+/// Returns the labels of the node's network.
 pub(crate) fn of_network(options: &DockerOptions) -> Labels {
     let mut labels = of_node(options);
     labels.extend(
@@ -45,8 +43,8 @@ pub(crate) fn of_network(options: &DockerOptions) -> Labels {
     labels
 }
 
-/// The labels of a container that runs an errand for this process (`machine.rs`). It belongs to no
-/// node: it may outlast the node's end for a moment.
+/// Returns the labels of a container that runs a privileged task for this process (`machine.rs`).
+/// It belongs to no node, because it may briefly outlive one.
 pub(crate) fn of_errand(cluster: &str) -> Labels {
     let mut labels = Labels::from([
         (CLUSTER.into(), cluster.into()),
@@ -56,14 +54,14 @@ pub(crate) fn of_errand(cluster: &str) -> Labels {
     labels
 }
 
-/// The labels of a pod's objects.
+/// Returns the labels of a pod's objects.
 pub(crate) fn of_pod(options: &DockerOptions, pod: &Uid) -> Labels {
     let mut labels = of_network(options);
     labels.insert(POD_UID.into(), pod.to_string());
     labels
 }
 
-/// The labels of a pod's sandbox with this fingerprint.
+/// Returns the labels of a pod's sandbox with this fingerprint.
 pub(crate) fn of_sandbox(
     options: &DockerOptions,
     sandbox: &Sandbox,
@@ -76,7 +74,6 @@ pub(crate) fn of_sandbox(
     labels
 }
 
-/// The labels of a container.
 pub(crate) fn of_container(options: &DockerOptions, sandbox: &Sandbox, id: &ContainerId) -> Labels {
     let mut labels = of_pod(options, &id.pod);
     labels.insert(NAMESPACE.into(), sandbox.namespace.clone());
@@ -86,7 +83,7 @@ pub(crate) fn of_container(options: &DockerOptions, sandbox: &Sandbox, id: &Cont
     labels
 }
 
-/// The filter for everything of the node, or of one of its pods.
+/// Returns a filter that matches all objects of the node, or of one of its pods.
 pub(crate) fn filter(options: &DockerOptions, pod: Option<&Uid>) -> HashMap<String, Vec<String>> {
     let mut labels = of_node(options);
     labels.extend(pod.map(|pod| (POD_UID.to_owned(), pod.to_string())));
@@ -97,12 +94,12 @@ pub(crate) fn filter(options: &DockerOptions, pod: Option<&Uid>) -> HashMap<Stri
     HashMap::from([("label".to_owned(), wanted)])
 }
 
-/// Whether labels are those of something of the node.
+/// Returns whether these labels belong to an object of this node.
 pub(crate) fn are_ours(options: &DockerOptions, labels: &Labels) -> bool {
     labels.get(CLUSTER) == Some(&options.cluster) && labels.get(NODE) == Some(&options.node)
 }
 
-/// The container that labels are of; `None`: a sandbox, or nothing of ours.
+/// Returns the container that these labels identify, or `None` for a sandbox or a foreign object.
 pub(crate) fn container(labels: &Labels) -> Option<ContainerId> {
     Some(ContainerId {
         pod: pod(labels)?,
@@ -111,12 +108,12 @@ pub(crate) fn container(labels: &Labels) -> Option<ContainerId> {
     })
 }
 
-/// The pod that labels are of.
+/// Returns the pod that these labels identify.
 pub(crate) fn pod(labels: &Labels) -> Option<Uid> {
     labels.get(POD_UID).map(|uid| Uid::from(uid.as_str()))
 }
 
-/// The name of a pod's sandbox; `docker ps` shows it.
+/// Returns the name of a pod's sandbox, as shown by `docker ps`.
 pub(crate) fn sandbox_name(sandbox: &Sandbox) -> String {
     format!(
         "coracle_POD_{}_{}_{}",
@@ -124,7 +121,6 @@ pub(crate) fn sandbox_name(sandbox: &Sandbox) -> String {
     )
 }
 
-/// The name of a container.
 pub(crate) fn container_name(sandbox: &Sandbox, id: &ContainerId) -> String {
     format!(
         "coracle_{}_{}_{}_{}_{}",
@@ -132,7 +128,8 @@ pub(crate) fn container_name(sandbox: &Sandbox, id: &ContainerId) -> String {
     )
 }
 
-/// The name of the container that keeps a pod's volumes in memory; it is a sandbox in all else.
+/// Returns the name of the container that keeps a pod's in-memory volumes mounted. In all other
+/// respects it is a sandbox.
 pub(crate) fn keeper_name(sandbox: &Sandbox) -> String {
     format!(
         "coracle_MEMORY_{}_{}_{}",
@@ -140,7 +137,7 @@ pub(crate) fn keeper_name(sandbox: &Sandbox) -> String {
     )
 }
 
-/// The name of a volume in memory.
+/// Returns the name of a pod's volume in Docker.
 pub(crate) fn volume_name(pod: &Uid, volume: &str) -> String {
     format!("coracle_{pod}_{volume}")
 }

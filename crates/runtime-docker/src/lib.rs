@@ -1,16 +1,16 @@
-//! The `Runtime` port on Docker Engine: pods as containers.
+//! An implementation of `Runtime` that runs pods as containers on Docker Engine.
 //!
-//! It executes the decisions of `coracle-node`. So restarts, back-off and health are the same for
-//! every runtime. It talks to the Engine through its socket and starts only `systemctl`, for the
-//! limits of a whole pod.
+//! This crate executes the decisions of `coracle-node`, so restarts, backoff and health checks are
+//! the same for every runtime. It talks to the Engine through its socket. The only process that it
+//! spawns is `systemctl`, to set pod-level limits.
 //!
-//! A pod is a sandbox container that holds its namespaces and its address on the node's bridge, and
-//! containers that join it. Everything is found by its labels (`coracle.dev/...`). The containers
-//! of a runtime that was killed run on and are taken over by the next, and nothing without those
-//! labels is touched. The next runtime removes the leftovers of a killed in-memory cluster. Where
-//! there is no Engine, the runtime says so and looks for it again.
+//! A pod consists of a sandbox container, which holds its namespaces and its address on the node's
+//! bridge, and the containers that join it. Objects are found by their labels (`coracle.dev/...`),
+//! and nothing without those labels is touched. If the runtime is killed, its containers keep
+//! running and the next runtime adopts them, or removes them if the cluster was in memory. If the
+//! Engine is unavailable, the runtime reports that and keeps trying to connect.
 
-// The node shares paths and namespaces with the Engine, so both must run on one Linux.
+// The node shares paths and namespaces with the Engine, so both must run on the same Linux host.
 #![cfg(target_os = "linux")]
 
 mod cgroup;

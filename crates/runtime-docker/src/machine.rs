@@ -1,6 +1,6 @@
-//! Containers with the machine's own programs, as root, for work that this process may not do
-//! itself. Nothing is pulled for them. Their image is the one of sandboxes, and they see the
-//! machine's programs and libraries, which they cannot write to.
+//! Runs the host's own programs as root in a container, for work that this process lacks permission
+//! for. Nothing is pulled: the containers use the sandbox image, with the host's programs and
+//! libraries mounted read-only.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -19,8 +19,8 @@ use futures_util::future::BoxFuture;
 use crate::engine::{Engine, is_conflict, is_missing, sentence};
 use crate::{images, labels, pod, sandbox_image, watch};
 
-/// The paths of Linux's programs, libraries and loader cache. The runtime skips a path that the
-/// machine lacks.
+/// The paths of the host's programs, libraries and loader cache. Paths that do not exist are
+/// skipped.
 const SYSTEM: [&str; 7] = [
     "/usr",
     "/bin",
@@ -30,35 +30,34 @@ const SYSTEM: [&str; 7] = [
     "/lib64",
     "/etc/ld.so.cache",
 ];
-/// The cluster name of an errand that removes a stopped cluster's files.
+/// The cluster name used for a task that removes a stopped cluster's files.
 pub(crate) const ABANDONED: &str = "abandoned";
-/// Where a program sees the folder whose files it changes.
+/// The mount point of the directory whose files a task changes.
 const FILES: &str = "/files";
-/// To change files of any user, and to give them away.
+/// The capabilities needed to modify any user's files and to change their owner.
 const FILE_CAPABILITIES: [&str; 4] = ["CHOWN", "DAC_OVERRIDE", "FOWNER", "FSETID"];
-/// The most processes and threads: a program may have some for each processor.
+/// The limit on processes and threads. A program may start several per CPU.
 const PROCESSES_MAX: i64 = 1_024;
-/// The most bytes to read of a program's error output.
+/// The maximum number of bytes read from a program's error output.
 const COMPLAINT_MAX: usize = 4 << 10;
 
-/// The task of such a container.
+/// A privileged task to run in a container.
 #[derive(Clone, Debug)]
 pub(crate) struct Errand<'a> {
-    /// The cluster that it is for.
     pub(crate) cluster: &'a str,
     /// The program and its arguments.
     pub(crate) command: Vec<String>,
     pub(crate) capabilities: &'a [&'a str],
-    /// Docker's word for the network that it is in.
+    /// Docker's network mode, such as `host` or `none`.
     pub(crate) network: &'a str,
-    /// Further mounts: the machine's path, the container's path, and whether it is read-only.
+    /// Additional mounts: the host path, the container path, and whether it is read-only.
     pub(crate) mounts: Vec<(PathBuf, &'a str, bool)>,
-    /// This process holds the container's input, so the container ends with it.
+    /// Whether this process holds the container's stdin, so that the container exits with it.
     pub(crate) listens: bool,
 }
 
 impl Errand<'_> {
-    /// Makes the container, and removes one of this name from before; gives Docker's id of it.
+    /// Creates the container, replacing any earlier one with this name, and returns its ID.
     pub(crate) async fn make(&self, docker: &Docker, name: &str) -> Result<String, String> {
         let system: Vec<&str> = SYSTEM
             .into_iter()
@@ -79,7 +78,7 @@ impl Errand<'_> {
         made.map_err(|error| sentence(&error))
     }
 
-    /// The container in Docker's words.
+    /// Builds Docker's create request.
     fn body(&self, system: &[&str]) -> ContainerCreateBody {
         let mount = |source: &str, target: &str, read_only| Mount {
             typ: Some(MountType::BIND),
@@ -104,7 +103,7 @@ impl Errand<'_> {
             user: Some("0:0".into()),
             labels: Some(labels::of_errand(self.cluster)),
             open_stdin: Some(self.listens),
-            // The Engine closes the input when this process goes, however it goes.
+            // The Engine closes stdin when this process disconnects, even if it crashes.
             stdin_once: Some(self.listens),
             attach_stdin: Some(self.listens),
             attach_stdout: Some(true),
@@ -116,7 +115,7 @@ impl Errand<'_> {
                 readonly_rootfs: Some(true),
                 cap_drop: texts(&["ALL"]),
                 cap_add: texts(self.capabilities),
-                // The machine's files have labels of their own where it has SELinux.
+                // Disable SELinux labeling, because the host's files have their own labels.
                 security_opt: texts(&["no-new-privileges", "label=disable"]),
                 pids_limit: Some(PROCESSES_MAX),
                 log_config: Some(HostConfigLogConfig {
@@ -131,7 +130,7 @@ impl Errand<'_> {
     }
 }
 
-/// Attaches to a container before it starts, so that nothing is missed that it says.
+/// Starts a container, attaching first so that none of its output is missed.
 pub(crate) async fn begin(
     docker: &Docker,
     id: &str,
@@ -149,8 +148,7 @@ pub(crate) async fn begin(
     Ok(attached)
 }
 
-/// Runs a program of the machine's to its end; it sees this folder at [`FILES`], and may change
-/// anything there.
+/// Runs a host program to completion, with `folder` mounted writable at [`FILES`].
 async fn change(
     docker: &Docker,
     cluster: &str,
@@ -201,8 +199,8 @@ async fn change(
     ended.map_err(|error| sentence(&error))?.map_err(complained)
 }
 
-/// Removes a folder with everything in it. Containers write as any user, and this process may not
-/// remove other users' files.
+/// Removes a directory with all its contents. Containers can write as any user, so this falls back
+/// to a privileged container if permission is denied.
 pub(crate) async fn remove(docker: &Docker, cluster: &str, folder: PathBuf) -> Result<(), String> {
     let removing = folder.clone();
     let removed = tokio::task::spawn_blocking(move || fs::remove_dir_all(removing))
@@ -227,12 +225,11 @@ pub(crate) async fn remove(docker: &Docker, cluster: &str, folder: PathBuf) -> R
     }
 }
 
-/// Removes a folder of a cluster that does not run, with the files that containers wrote there as
-/// other users.
+/// Removes a directory of a stopped cluster, including files that containers wrote as other users.
 ///
 /// # Errors
 ///
-/// Why the Engine at this socket is of no help, or why something stays, as a sentence.
+/// Returns a message if the Engine cannot be reached or some files cannot be removed.
 pub fn remove_files(socket: PathBuf, folder: PathBuf) -> BoxFuture<'static, Result<(), String>> {
     Box::pin(async move {
         let (docker, _) = Engine::new(socket).connect().await?;
@@ -240,13 +237,13 @@ pub fn remove_files(socket: PathBuf, folder: PathBuf) -> BoxFuture<'static, Resu
     })
 }
 
-/// Whether this process may give files to any group.
+/// Returns whether this process may assign files to any group.
 pub(crate) fn gives_away() -> bool {
     nix::unistd::geteuid().is_root()
 }
 
-/// Gives a group all files of a folder, with a kubelet's modes except setuid. The container
-/// confines the links that another pod puts there meanwhile.
+/// Assigns all files in a directory to a group, with the same modes as the kubelet except setuid.
+/// Running in a container confines any symlinks that another pod creates in the meantime.
 pub(crate) async fn give_to_group(
     docker: &Docker,
     cluster: &str,
@@ -265,8 +262,8 @@ pub(crate) async fn give_to_group(
     .await
 }
 
-/// Makes a folder that is this user's and a group's, with this mode. New files in it inherit the
-/// group.
+/// Creates a directory owned by the current user and `group`, with this mode. New files in it
+/// inherit the group.
 pub(crate) async fn make_for_group(
     docker: &Docker,
     cluster: &str,

@@ -1,8 +1,9 @@
-//! Docker volumes of two kinds. The kernel discards an in-memory volume when no container mounts
-//! it. The other kind stands for a folder with a mounted `subPath`.
+//! Docker volumes of two kinds: in-memory volumes, and bind volumes for directories that are
+//! mounted with a `subPath`.
 //!
-//! A pod's must outlive each of its containers, so one more container, which only waits, has them
-//! all as long as the pod is there.
+//! The kernel discards an in-memory volume when no container mounts it. A pod's volumes must
+//! outlive each of its containers, so an extra idle container keeps them mounted for as long as the
+//! pod exists.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -19,10 +20,11 @@ use crate::shared::Shared;
 use crate::volume::{Backing, HostPath, Memory};
 use crate::{labels, pod, watch};
 
-/// The Engine's API that mounts a part of a volume (Engine 26).
+/// The first API version that can mount a subpath of a volume (Engine 26).
 const SUBPATH_API: (usize, usize) = (1, 45);
 
-/// Makes a volume in memory, with a size limit, for a group if there is one.
+/// Creates an in-memory volume with an optional size limit. It belongs to the pod's `fsGroup`, if
+/// there is one.
 pub(crate) async fn make(
     shared: &Shared,
     docker: &Docker,
@@ -52,7 +54,7 @@ pub(crate) async fn make(
     }))
 }
 
-/// Makes a volume of the driver `local` with these options.
+/// Creates a volume with the `local` driver and these options.
 async fn create_volume(
     shared: &Shared,
     docker: &Docker,
@@ -74,8 +76,8 @@ async fn create_volume(
         .map_err(|error| sentence(&error))
 }
 
-/// The volumes of a pod as containers can have them: those in memory are mounted, and it is known
-/// where.
+/// Returns a pod's volumes, ready for containers to use. In-memory volumes are mounted and their
+/// locations resolved.
 pub(crate) async fn keep(
     shared: &Shared,
     docker: &Docker,
@@ -113,8 +115,8 @@ fn mounts_parts(docker: &Docker) -> bool {
     (version.major_version, version.minor_version) >= SUBPATH_API
 }
 
-/// Gives the Engine the folders of which a container mounts parts: as volumes, whose parts it finds
-/// without leaving them.
+/// Turns each directory that a container mounts with a `subPath` into a Docker volume. The Engine
+/// then resolves the subpath without letting it escape.
 pub(crate) async fn share(
     shared: &Shared,
     docker: &Docker,
@@ -146,7 +148,8 @@ pub(crate) async fn share(
     Ok(())
 }
 
-/// Whether this process can see the Engine's folder with its mount.
+/// Returns whether this process can see the Engine's mount, which shows as a device that differs
+/// from the parent directory's.
 fn is_mounted(folder: &Path) -> bool {
     use std::os::unix::fs::MetadataExt as _;
 

@@ -1,4 +1,5 @@
-//! The node's bridge: one Docker network a node, with the lower half of the node's range.
+//! The node's bridge: one Docker network per node, which uses the lower half of the node's pod
+//! range.
 
 use std::collections::HashMap;
 use std::net::Ipv4Addr;
@@ -16,16 +17,16 @@ use crate::options::DockerOptions;
 use crate::owner::Life;
 use crate::{labels, sweep};
 
-/// How long a start waits for an Engine to reserve a range.
+/// How long startup waits for the Engine when it reserves a range.
 const RESERVE_WAIT: Duration = Duration::from_secs(5);
-/// How many ranges are tried.
+/// The maximum number of ranges tried.
 const RANGES_MAX: usize = 32;
 
-/// Makes the node's network unless it is there as it should be.
+/// Creates the node's network, unless it already exists with the right subnet.
 ///
 /// # Errors
 ///
-/// Docker's sentence, as when another network has the range.
+/// Returns Docker's message, for example if another network uses the range.
 pub(crate) async fn ensure(docker: &Docker, options: &DockerOptions) -> Result<(), String> {
     let name = options.network();
     match docker
@@ -39,7 +40,7 @@ pub(crate) async fn ensure(docker: &Docker, options: &DockerOptions) -> Result<(
             if subnet.as_deref() == Some(options.subnet().0.as_str()) {
                 return Ok(());
             }
-            // The node was given another range since.
+            // The node has been assigned a different range since the network was created.
             docker
                 .remove_network(&name)
                 .await
@@ -72,7 +73,7 @@ pub(crate) async fn ensure(docker: &Docker, options: &DockerOptions) -> Result<(
     }
 }
 
-/// The cluster that has a network with this range, in words.
+/// Describes the node and cluster whose network uses this range.
 async fn holder(docker: &Docker, range: &str) -> Option<String> {
     let networks = of_clusters(docker).await.into_iter();
     let mut networks = networks.filter(|network| subnet(network).as_deref() == Some(range));
@@ -84,9 +85,9 @@ async fn holder(docker: &Docker, range: &str) -> Option<String> {
     ))
 }
 
-/// Creates the node's network with the first of these ranges that is free on the Engine, so that
-/// clusters do not collide. `None` if the Engine is absent or no range is free. The network is the
-/// node's from then on.
+/// Creates the node's network with the first of these ranges that is free in the Engine, so that
+/// clusters do not collide. The network then belongs to the node. Returns `None` if the Engine is
+/// unavailable or no range is free.
 pub fn reserve(
     mut options: DockerOptions,
     ranges: Vec<(Ipv4Addr, u8)>,
@@ -123,7 +124,7 @@ fn request(options: &DockerOptions) -> NetworkCreateRequest {
         gateway: Some(gateway.to_string()),
         ..IpamConfig::default()
     };
-    // Linux allows interfaces names of 15 bytes.
+    // Linux limits interface names to 15 bytes.
     let range = u32::from(options.pod_range.0);
     let bridge = format!("coracle{range:08x}");
     NetworkCreateRequest {
@@ -142,8 +143,8 @@ fn request(options: &DockerOptions) -> NetworkCreateRequest {
     }
 }
 
-/// Removes a network that a cluster of before has left with the node's range, if no container is on
-/// it. Its cluster, if it is there, makes it again when it needs it.
+/// Removes an unused network that an earlier cluster left behind on the node's range. If that
+/// cluster still exists, it recreates the network when needed.
 async fn give_way(docker: &Docker, options: &DockerOptions) -> bool {
     let (range, _) = options.subnet();
     let mut gave = false;
@@ -154,14 +155,14 @@ async fn give_way(docker: &Docker, options: &DockerOptions) -> bool {
             && !lives
             && let Some(name) = network.name
         {
-            // Docker refuses where containers are on it.
+            // Docker refuses to remove a network that still has containers.
             gave |= docker.remove_network(&name).await.is_ok();
         }
     }
     gave
 }
 
-/// The networks of all clusters.
+/// Lists the networks of all Coracle clusters.
 async fn of_clusters(docker: &Docker) -> Vec<Network> {
     let filters = HashMap::from([("label".to_owned(), vec![labels::CLUSTER.to_owned()])]);
     docker
@@ -183,7 +184,7 @@ fn subnet(network: &Network) -> Option<String> {
         .clone()
 }
 
-/// Removes the node's network, which nothing is on any more.
+/// Removes the node's network, which must no longer have any containers.
 pub(crate) async fn remove(docker: &Docker, options: &DockerOptions) {
     match docker.remove_network(&options.network()).await {
         Ok(()) => {}

@@ -12,9 +12,10 @@ use crate::owner::Owner;
 /// Where Docker Engine listens on Linux.
 pub const DEFAULT_SOCKET: &str = "/var/run/docker.sock";
 
-/// Opens connections that show a container its client's address.
+/// Opens connections that preserve the client's address as seen by the container.
 pub trait Connector: std::fmt::Debug + Send + Sync {
-    /// After any error but `ConnectionRefused`, the runtime connects from the node's own address.
+    /// Connects to `to` on behalf of `client`. After any error except `ConnectionRefused`, the
+    /// runtime falls back to connecting from the node's own address.
     fn connect(
         &self,
         client: Ipv4Addr,
@@ -26,23 +27,22 @@ pub trait Connector: std::fmt::Debug + Send + Sync {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct DockerOptions {
-    /// The Engine's socket.
+    /// The path of the Engine's socket.
     pub socket: PathBuf,
-    /// The cluster's unique name on this Engine: letters and digits.
+    /// The cluster's unique name on this Engine, made of letters and digits.
     pub cluster: String,
-    /// The node's name.
     pub node: String,
-    /// The node's pod range: its lower half is the subnet of the node's bridge.
+    /// The node's pod range. Its lower half is the subnet of the node's bridge.
     pub pod_range: (Ipv4Addr, u8),
-    /// The folder of the pods' volumes and other files; it is made, with mode 0700. Containers see
-    /// parts of it. `None`: a temporary one.
+    /// The directory for the pods' volumes and other files, which is created with mode 0700. Parts
+    /// of it are mounted into containers. If `None`, a temporary directory is used.
     pub state_dir: Option<PathBuf>,
-    /// `None`: containers see the node as the peer of all connections through it.
+    /// If `None`, containers see the node as the peer of every connection that passes through it.
     pub connector: Option<Arc<dyn Connector>>,
 }
 
 impl DockerOptions {
-    /// A node of a cluster, at the usual socket and with a temporary folder.
+    /// Creates the options for a node, with the default socket and a temporary directory.
     pub fn new(
         cluster: impl Into<String>,
         node: impl Into<String>,
@@ -60,13 +60,13 @@ impl DockerOptions {
         }
     }
 
-    /// The name of the node's bridge.
+    /// Returns the name of the node's Docker network.
     pub fn network(&self) -> String {
         format!("coracle-{}-{}", self.cluster, self.node)
     }
 
-    /// The owner of new objects: this process, if the cluster keeps no state from which another
-    /// could adopt them.
+    /// Returns the owner of new objects. This is the current process if the cluster keeps no state
+    /// from which another process could adopt them.
     pub(crate) fn owner(&self) -> Option<Owner> {
         if self.state_dir.is_some() {
             None
@@ -75,7 +75,7 @@ impl DockerOptions {
         }
     }
 
-    /// The subnet of the node's bridge, in CIDR notation, and the bridge's own address in it.
+    /// Returns the subnet of the node's bridge in CIDR notation, and the bridge's own address.
     pub fn subnet(&self) -> (String, Ipv4Addr) {
         let (network, prefix) = self.pod_range;
         let mask = u32::MAX.checked_shl(32 - u32::from(prefix)).unwrap_or(0);

@@ -1,34 +1,34 @@
-//! The process that owns objects which no other process can adopt, and whether it still runs.
+//! Identifies the process that owns objects that no other process can adopt, and checks whether it
+//! is still running.
 //!
-//! Only their creating process can use the containers of an in-memory cluster. An owner identifies
-//! that process by machine, boot, PID namespace, PID and start time. So another process can prove
-//! that it is gone. An owner that cannot be checked counts as alive. This module does not touch the
-//! Engine.
+//! The containers of an in-memory cluster are only useful to the process that created them. An
+//! owner identifies that process by machine, boot, PID namespace, PID and start time, so another
+//! process can prove that it has exited. An owner that cannot be checked counts as alive. This
+//! module does not touch the Engine.
 
 use std::path::Path;
 use std::{fmt, fs};
 
-/// A process, for ever.
+/// A process identity that is never reused.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Owner {
-    /// `/etc/machine-id`; empty where there is none.
+    /// The contents of `/etc/machine-id`, or empty if there is none.
     machine: String,
-    /// The boot of the kernel.
+    /// The kernel's boot ID.
     boot: String,
-    /// The process namespace that the number is of.
+    /// The PID namespace that `process` belongs to.
     namespace: String,
     process: u32,
-    /// When it began, in the kernel's ticks since the boot: numbers are used again, beginnings are
-    /// not.
+    /// The start time in clock ticks since boot, which distinguishes processes that reuse a PID.
     began: u64,
 }
 
 /// The known state of an owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Life {
-    /// The owner runs, or this process cannot tell.
+    /// The owner is running, or this process cannot tell.
     Living,
-    /// Its process has ended.
+    /// The owner has exited.
     Ended,
     /// The machine has rebooted since, so the owner's containers cannot be running.
     BeforeBoot,
@@ -48,12 +48,12 @@ impl fmt::Display for Owner {
 }
 
 impl Owner {
-    /// This process; `None` where the system does not say enough of it.
+    /// Identifies this process, or returns `None` if the system does not expose enough information.
     pub(crate) fn of_this_process() -> Option<Self> {
         Self::of(std::process::id())
     }
 
-    /// A process of this namespace.
+    /// Identifies a process in this PID namespace.
     fn of(process: u32) -> Option<Self> {
         let machine = read("/etc/machine-id").unwrap_or_default();
         let boot = read("/proc/sys/kernel/random/boot_id").filter(|boot| !boot.is_empty())?;
@@ -91,7 +91,7 @@ impl Owner {
         })
     }
 
-    /// Whether the process is still there.
+    /// Checks whether the process is still running.
     pub(crate) fn life(&self) -> Life {
         let Some(own) = Self::of_this_process() else {
             return Life::Living;
@@ -99,13 +99,16 @@ impl Owner {
         self.life_seen_by(&own, sees_processes(), began)
     }
 
-    /// The same, as `own` sees it: `began` says when a process began that is there.
+    /// Like [`Self::life`], but from the viewpoint of `own`. `began` returns the start time of an
+    /// existing process.
     fn life_seen_by(
         &self,
         own: &Self,
         sees_processes: bool,
         began: impl Fn(u32) -> Option<u64>,
     ) -> Life {
+        // A different boot ID may also mean another machine that shares the Engine, where the owner
+        // could be alive.
         if self.boot != own.boot {
             let is_of_this_machine = !self.machine.is_empty() && self.machine == own.machine;
             return if is_of_this_machine {
@@ -131,16 +134,16 @@ fn read(path: &str) -> Option<String> {
         .map(|text| text.trim().to_owned())
 }
 
-/// Whether this process sees those of others: where they are hidden from it (`hidepid`), so is the
-/// first one.
+/// Returns whether other users' processes are visible. If `hidepid` hides them, it hides PID 1 too.
 fn sees_processes() -> bool {
     Path::new("/proc/1/stat").exists()
 }
 
-/// When a process began, if it is there.
+/// Returns the start time of a process, if it exists.
 fn began(process: u32) -> Option<u64> {
     let stat = fs::read_to_string(format!("/proc/{process}/stat")).ok()?;
-    // The name is in parentheses and may have any; the beginning is the twentieth field after it.
+    // The name is in parentheses and may itself contain them. The start time is the twentieth field
+    // after it.
     let (_, fields) = stat.rsplit_once(')')?;
     fields.split_whitespace().nth(19)?.parse().ok()
 }

@@ -1,4 +1,4 @@
-//! The worker of one pod: takes the pod's commands in order and answers each.
+//! The worker for one pod, which executes the pod's commands in order and responds to each.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -28,10 +28,9 @@ use crate::{cgroup, images, labels, machine, memory, network, watch};
 
 /// The message for an unknown container.
 const UNKNOWN: &str = "the container is not there";
-/// The signal that asks a container to end where its image names none.
+/// The stop signal for a container whose image does not specify one.
 const SIGTERM: &str = "SIGTERM";
 
-/// A pod.
 #[derive(Debug)]
 pub(crate) struct PodWorker {
     shared: Arc<Shared>,
@@ -48,12 +47,12 @@ impl PodWorker {
         }
     }
 
-    /// Whether nothing of the pod is left.
+    /// Returns whether the pod has no sandbox, so that the worker can exit.
     pub(crate) fn is_gone(&self) -> bool {
         self.sandbox.is_none()
     }
 
-    /// Carries out one command, of those that need the sandbox.
+    /// Executes a command other than creating the sandbox.
     pub(crate) async fn carry_out(&mut self, command: RuntimeCommand) {
         match command {
             RuntimeCommand::RemoveSandbox(_) => self.remove_sandbox().await,
@@ -80,13 +79,13 @@ impl PodWorker {
             RuntimeCommand::StopContainer(id) => self.signal(id, None).await,
             RuntimeCommand::KillContainer(id) => self.signal(id, Some("SIGKILL")).await,
             RuntimeCommand::RemoveContainer(id) => self.remove_container(id).await,
-            // The others are of no pod: the runtime answers them itself.
+            // The runtime handles the remaining commands itself.
             _ => {}
         }
     }
 
-    /// Has the sandbox made, and writes the volumes that are asked for meanwhile; gives back the
-    /// first command of another kind.
+    /// Creates the sandbox, and writes any volumes that are requested in the meantime. Returns the
+    /// first command of another kind that arrived.
     pub(crate) async fn create_sandbox(
         &mut self,
         sandbox: Sandbox,
@@ -130,7 +129,8 @@ impl PodWorker {
             self.remove_strangers(&docker).await?;
             self.ensure_sandbox(&docker, sandbox).await?
         } else {
-            // Each look costs the Engine more, the more containers it has.
+            // The Engine has nothing for this pod, so skip the lookups. They get slower as the
+            // number of containers grows.
             self.make_sandbox(&docker, sandbox, &labels::sandbox_name(sandbox))
                 .await?
         };
@@ -138,7 +138,7 @@ impl PodWorker {
         Ok(())
     }
 
-    /// Removes the pod's leftover containers, which the agent does not know.
+    /// Removes the pod's leftover containers, which the agent does not know about.
     async fn remove_strangers(&self, docker: &Docker) -> Result<(), String> {
         let known: Vec<String> = self
             .shared
@@ -154,7 +154,7 @@ impl PodWorker {
         Ok(())
     }
 
-    /// Everything that Docker has of the pod.
+    /// Lists the IDs and labels of all the pod's containers in Docker.
     async fn found(
         &self,
         docker: &Docker,
@@ -175,7 +175,7 @@ impl PodWorker {
             .collect())
     }
 
-    /// Docker's id of the pod's sandbox, which runs.
+    /// Returns the Docker ID of the pod's sandbox, making sure that it is running.
     pub(crate) async fn running_sandbox(
         &self,
         docker: &Docker,
@@ -184,20 +184,21 @@ impl PodWorker {
         if let Some(id) = self.shared.running_sandbox(&self.uid) {
             return Ok(id);
         }
-        // The pod's guests need the sandbox too. The second caller finds it created.
+        // The pod's guests need the sandbox too, so serialize the callers. The second one finds it
+        // running.
         let gate = self.shared.gate(&self.uid);
         let _entered = gate.lock().await;
         if let Some(id) = self.shared.running_sandbox(&self.uid) {
             return Ok(id);
         }
-        // It may have ended, with the Engine or by a user's hand.
+        // The sandbox may have been stopped by an Engine restart or by a user.
         let id = self.ensure_sandbox(docker, sandbox).await?;
         self.shared
             .set_sandbox(&self.uid, id.clone(), sandbox.address);
         Ok(id)
     }
 
-    /// The pod's sandbox, running: as it is, started again, or made anew.
+    /// Returns the pod's running sandbox, restarting or recreating it if necessary.
     async fn ensure_sandbox(&self, docker: &Docker, sandbox: &Sandbox) -> Result<String, String> {
         let name = labels::sandbox_name(sandbox);
         match docker
@@ -217,6 +218,7 @@ impl PodWorker {
                     if running {
                         return Ok(id);
                     }
+                    // Any surviving containers are still in the old sandbox's namespaces.
                     watch::kill_containers(&self.shared, docker, &self.uid);
                     self.ensure_network(docker).await?;
                     if docker
@@ -245,8 +247,8 @@ impl PodWorker {
         if !sandbox.namespaces.host_network {
             self.ensure_network(docker).await?;
         }
-        // The first sandbox shows whether the Engine can protect its containers from the OOM
-        // killer; the others would all find out for themselves.
+        // The first sandbox reveals whether the Engine can protect containers from the OOM killer.
+        // The others wait for that result instead of each finding out for itself.
         let known = self.shared.protection_known.lock().await;
         let learning = (!*known).then_some(known);
         let made = self.protected_sandbox(docker, sandbox, name).await;
@@ -256,7 +258,7 @@ impl PodWorker {
         made
     }
 
-    /// A sandbox that the kernel ends last, where the Engine can have that.
+    /// Creates a sandbox that the OOM killer picks last, if the Engine supports that.
     async fn protected_sandbox(
         &self,
         docker: &Docker,
@@ -266,13 +268,13 @@ impl PodWorker {
         let protected = self.shared.protects.load(Ordering::Relaxed);
         let made = self.try_sandbox(docker, sandbox, name, protected).await;
         let Err(why) = made else { return made };
-        // A user may have taken the network away.
+        // A user may have removed the network, so check it again next time.
         *self.shared.network_ready.lock().await = false;
         if !protected {
             return Err(why);
         }
-        // An Engine without rights of its own, in a container or without root, cannot protect its
-        // containers.
+        // An unprivileged Engine, whether rootless or itself in a container, cannot lower OOM
+        // scores. Retry without protection.
         let made = self
             .try_sandbox(docker, sandbox, name, false)
             .await
@@ -313,6 +315,7 @@ impl PodWorker {
         self.shared
             .removed
             .send_if_modified(|pods| pods.remove(&self.uid));
+        // Keep retrying, because the agent releases the pod's address once removal is reported.
         let docker = loop {
             let docker = self.shared.engine.connected().await;
             match self.remove_all(&docker).await {
@@ -336,7 +339,7 @@ impl PodWorker {
         });
     }
 
-    /// Removes the containers, then the sandbox that they are in, then the volumes.
+    /// Removes the containers, then the sandbox that they share, and then the volumes.
     async fn remove_all(&self, docker: &Docker) -> Result<(), String> {
         let found = self.found(docker).await?;
         let is_sandbox = |labels: &HashMap<String, String>| labels::container(labels).is_none();
@@ -405,7 +408,8 @@ impl PodWorker {
                     None
                 };
                 let place = blocking(move || dir.write_volume(&name, &source, group)).await?;
-                // After a restart of the node, a running container keeps the modes that it has set.
+                // Skip this if the pod already has containers, so that a node restart does not
+                // reset the modes that they have set.
                 if let (Backing::Host(host), Some(group), Some(policy)) = (&place, group, policy)
                     && self.shared.of_pod(&self.uid).is_empty()
                 {
@@ -429,7 +433,7 @@ impl PodWorker {
         };
         let docker = self.shared.engine.awaited().await?;
         let _permit = self.shared.start_permit(&self.uid).await?;
-        // A kubelet goes on too, because some file systems have no owners.
+        // Carry on like the kubelet does, because some file systems have no owners.
         if let Err(error) =
             machine::give_to_group(&docker, &self.shared.options.cluster, &folder, group).await
         {
@@ -438,8 +442,8 @@ impl PodWorker {
         Ok(())
     }
 
-    /// Has the folder of a volume made for a group, where it is not there yet and this process may
-    /// not give files away.
+    /// Creates a volume's directory for a group if it does not exist yet. This uses a privileged
+    /// container, for a process that may not change file ownership.
     async fn make_for_group(
         &self,
         dir: &PodDir,
@@ -579,26 +583,28 @@ impl PodWorker {
             (Ok(permit), Ok(docker)) => (permit, docker),
             (Err(why), _) | (_, Err(why)) => return failed(why),
         };
+        // Set the state first, because the exit event may arrive before the start call returns.
         self.shared.set_state(&id, State::Starting);
         let begun = docker
             .start_container(&tracked.docker, None::<StartContainerOptions>)
             .await;
-        // It has its own mounts now, or never will.
+        // By now the container either has its own mounts or will never need them.
         release(&id).await;
         if let Err(error) = begun {
             self.shared.doubt(Some(&self.uid));
-            // It will not be started again: another instance will be made.
+            // This instance is never started again. A restart creates a new one.
             self.shared.set_state(&id, State::Ended(lost(UNKNOWN)));
             return failed(sentence(&error));
         }
         logs::follow(&self.shared, id.clone());
         started(Ok(()));
+        // An exit that arrived during the start is reported now, after `ContainerStarted`.
         if let Some(State::EndedEarly(code)) = self.shared.set_state(&id, State::Running) {
             watch::ended(&self.shared, &docker, id, code);
         }
     }
 
-    /// Sends a container a signal: its own for asking it to end, or this.
+    /// Sends `signal` to a container, or its stop signal if that is `None`.
     async fn signal(&self, id: ContainerId, signal: Option<&str>) {
         let Some(tracked) = self.shared.container(&id) else {
             let exit = lost(UNKNOWN);
@@ -616,7 +622,7 @@ impl PodWorker {
         let options = KillContainerOptions { signal };
         match docker.kill_container(&tracked.docker, Some(options)).await {
             Ok(()) => {}
-            // It does not run (any more): that may not have been heard yet.
+            // The container is not running, and its exit may not have been reported yet.
             Err(error) if is_conflict(&error) || is_missing(&error) => {
                 if tracked.state == State::Created {
                     self.shared.set_state(&id, State::Running);
@@ -634,7 +640,7 @@ impl PodWorker {
             let docker = self.shared.engine.connected().await;
             let docker_id = tracked.docker.clone();
             if matches!(tracked.state, State::Ended(_)) {
-                // Its log goes with it.
+                // Removing the container deletes its log, so finish reading that first.
                 watch::drained(tracked).await;
             }
             watch::remove(&docker, &docker_id).await;
@@ -658,7 +664,7 @@ async fn release(id: &ContainerId) {
     }
 }
 
-/// The signal that a container's image wants to be asked to end with.
+/// Returns the stop signal of a container's image.
 async fn image_signal(docker: &Docker, id: &str) -> String {
     let found = docker
         .inspect_container(id, None::<InspectContainerOptions>)
@@ -670,7 +676,7 @@ async fn image_signal(docker: &Docker, id: &str) -> String {
         .unwrap_or_else(|| SIGTERM.into())
 }
 
-/// Makes a container of the sandboxes' image, and loads that image if the Engine lacks it.
+/// Creates a container from the sandbox image, loading that image first if the Engine lacks it.
 pub(crate) async fn make_from_sandbox_image(
     docker: &Docker,
     name: &str,
@@ -684,7 +690,7 @@ pub(crate) async fn make_from_sandbox_image(
     made.map_err(|error| sentence(&error))
 }
 
-/// Makes a container; gives Docker's id of it.
+/// Creates a container and returns its Docker ID.
 pub(crate) async fn make(
     docker: &Docker,
     name: &str,
@@ -697,7 +703,7 @@ pub(crate) async fn make(
     Ok(docker.create_container(Some(options), body).await?.id)
 }
 
-/// Work on files, off the threads that answer.
+/// Runs file I/O on the blocking thread pool.
 pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, String> + Send + 'static,
 ) -> Result<T, String> {

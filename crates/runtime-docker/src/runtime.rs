@@ -34,34 +34,34 @@ use crate::pod::PodWorker;
 use crate::shared::{CHANGE_PERMITS, Shared, State, Tracked};
 use crate::{datagrams, inside, labels, machine, network, sweep, volume, watch as watcher};
 
-/// Threads for everything: the Engine does the work.
+/// The number of async worker threads. A few are enough, because the Engine does the real work.
 const THREADS: usize = 2;
-/// Threads for files.
+/// The maximum number of threads for file I/O.
 const BLOCKING_THREADS_MAX: usize = 16;
 /// How long a connection to a pod may take to open.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the agent waits for the list of existing containers.
 const EXISTING_WAIT: Duration = Duration::from_secs(5);
-/// How long containers may take to end by themselves when the whole node ends.
+/// How long containers have to exit when the node shuts down.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(3);
-/// How long the shutdown waits for the commands that the Engine is carrying out.
+/// How long shutdown waits for the commands that the Engine is executing.
 const CHANGES_WAIT: Duration = Duration::from_secs(20);
 
-/// Containers on Docker Engine.
+/// A runtime that runs containers on Docker Engine.
 ///
-/// It starts threads of its own and needs no async runtime around it. Dropping it leaves the
-/// containers running: [`Runtime::shutdown`] removes them.
+/// It starts its own threads and does not need a surrounding async runtime. Dropping it leaves the
+/// containers running. Call [`Runtime::shutdown`] to remove them.
 pub struct DockerRuntime {
     shared: Arc<Shared>,
     pods: Pods,
     looked: watch::Receiver<bool>,
-    /// The folder of a state that is not kept.
+    /// The temporary state directory, if no persistent one was configured.
     _temporary: Option<tempfile::TempDir>,
     threads: Option<tokio::runtime::Runtime>,
 }
 
-/// The queues of the pods' workers. They are bounded by the agent, which waits for answers before
-/// it asks again.
+/// The queues of the pod workers. They stay short because the agent waits for a response before it
+/// sends the next command.
 type Pods = Arc<Mutex<BTreeMap<Uid, mpsc::UnboundedSender<RuntimeCommand>>>>;
 
 impl fmt::Debug for DockerRuntime {
@@ -73,11 +73,12 @@ impl fmt::Debug for DockerRuntime {
 }
 
 impl DockerRuntime {
-    /// Makes the folder, starts the threads and looks for the Engine, whether it is there or not.
+    /// Creates the state directory, starts the threads, and begins connecting to the Engine, which
+    /// need not be available yet.
     ///
     /// # Errors
     ///
-    /// When the folder or the threads cannot be made.
+    /// Fails if the directory or the threads cannot be created.
     pub fn new(options: DockerOptions, host: Arc<dyn RuntimeHost>) -> std::io::Result<Arc<Self>> {
         let temporary = match &options.state_dir {
             Some(_) => None,
@@ -107,19 +108,19 @@ impl DockerRuntime {
         }))
     }
 
-    /// The folder of the pods' files, which is a temporary one unless the options name it.
+    /// Returns the directory of the pods' files, which is temporary unless the options specify one.
     pub fn state_dir(&self) -> &Path {
         &self.shared.state_dir
     }
 
-    /// The folder of the Engine's images and containers, once the Engine has named it. It may be on
-    /// another machine.
+    /// Returns the Engine's data directory, once the Engine has reported it. It may be on another
+    /// machine.
     pub fn root(&self) -> Option<std::path::PathBuf> {
         self.shared.engine.root.get().cloned()
     }
 
-    /// Answers a pull from the Engine's store. Returns whether the store has an image that needs no
-    /// registry.
+    /// Completes a pull from the Engine's store if the image is there and needs no registry.
+    /// Returns whether it did.
     pub fn give_present<'a>(
         &'a self,
         pull: PullId,
@@ -142,29 +143,29 @@ impl DockerRuntime {
         })
     }
 
-    /// The images of Docker Engine, except the sandbox's image.
+    /// Lists the Engine's images, except the sandbox image.
     ///
     /// # Errors
     ///
-    /// The Engine is absent or returns an error.
+    /// Fails if the Engine is unavailable or returns an error.
     pub fn images(&self) -> BoxFuture<'_, Result<Vec<DockerImage>, String>> {
         Box::pin(async move { images::list(&self.shared.engine.client()?).await })
     }
 
-    /// The Engine's images, for copies between members.
+    /// Returns a handle to the Engine's images, for copying them between members.
     ///
     /// # Errors
     ///
-    /// The Engine is absent.
+    /// Fails if the Engine is unavailable.
     pub fn engine_images(&self) -> Result<crate::EngineImages, String> {
         self.shared.engine.client().map(crate::EngineImages)
     }
 
-    /// Gives the Engine an archive of images, as `docker save` writes it, and its image this name.
+    /// Loads a `docker save` archive into the Engine and tags its image as `name`.
     ///
     /// # Errors
     ///
-    /// The Engine is absent or refuses the archive.
+    /// Fails if the Engine is unavailable or rejects the archive.
     pub fn load<'a>(
         &'a self,
         name: &'a str,
@@ -173,15 +174,15 @@ impl DockerRuntime {
         Box::pin(async move { images::load(&self.shared.engine.client()?, name, archive).await })
     }
 
-    /// Ends and removes every container of the node, its volumes and its bridge: nothing of it is
-    /// left. Containers are asked to end, and have three seconds to.
+    /// Stops and removes all of the node's containers, along with its volumes and its bridge.
+    /// Containers get three seconds to exit.
     async fn remove_everything(&self) {
         self.shared.starts.close();
         let Ok(docker) = self.shared.engine.client() else {
             return self.shared.changes.close();
         };
-        // The Engine completes a request that its client drops, and the list below would miss that
-        // container.
+        // Wait for changes in progress. The Engine completes a request even if its client drops it,
+        // and the listing below would miss that container.
         let _idle = tokio::time::timeout(
             CHANGES_WAIT,
             self.shared.changes.acquire_many(CHANGE_PERMITS),
@@ -247,13 +248,14 @@ impl DockerRuntime {
         }
     }
 
-    /// Hands a command to its pod's worker, which is started with the sandbox and ends when the pod
-    /// is gone.
+    /// Passes a command to its pod's worker. The worker is spawned with the sandbox, and exits when
+    /// the pod has been removed.
     fn dispatch(&self, pod: Uid, command: RuntimeCommand) {
         let starts = matches!(
             command,
             RuntimeCommand::CreateSandbox(_) | RuntimeCommand::RemoveSandbox(_)
         );
+        // Announce the removal now, so that earlier commands stop waiting for a start permit.
         if matches!(command, RuntimeCommand::RemoveSandbox(_)) {
             self.shared
                 .removed
@@ -262,7 +264,8 @@ impl DockerRuntime {
         let adopted = || !self.shared.of_pod(&pod).is_empty();
         let mut pods = self.pods.lock().unwrap_or_else(PoisonError::into_inner);
         match pods.entry(pod.clone()) {
-            // A worker takes itself out under the same lock: a queue that is here is served.
+            // A worker removes its queue under the same lock, so a queue found here is still
+            // served.
             Entry::Occupied(queue) => drop(queue.get().send(command)),
             Entry::Vacant(vacant) if starts || adopted() => {
                 let uid = vacant.key().clone();
@@ -286,7 +289,7 @@ impl DockerRuntime {
     }
 }
 
-/// A temporary state folder, with the name of its owner in it.
+/// Creates a temporary state directory that records its owner.
 fn temporary_folder(options: &DockerOptions) -> std::io::Result<tempfile::TempDir> {
     let folder = tempfile::Builder::new().prefix(sweep::FOLDER).tempdir()?;
     if let Some(owner) = options.owner() {
@@ -323,6 +326,8 @@ async fn work(
                 None
             }
         };
+        // Check the queue under the lock, so that `dispatch` cannot add a command that is then
+        // lost.
         let mut pods = pods.lock().unwrap_or_else(PoisonError::into_inner);
         if worker.is_gone() && next.is_none() && queue.is_empty() {
             pods.remove(&uid);
@@ -331,7 +336,7 @@ async fn work(
     }
 }
 
-/// Asks a container to end, and waits until it has.
+/// Sends a container its stop signal and waits for it to exit.
 async fn end(docker: &bollard::Docker, id: &str) {
     use futures_util::StreamExt as _;
 
@@ -357,8 +362,8 @@ async fn existing(shared: &Arc<Shared>) -> Vec<ExistingContainer> {
     let Ok(docker) = shared.engine.client() else {
         return Vec::new();
     };
-    // An Engine that hangs must not keep the whole node waiting: the runtime lists its containers
-    // when it answers again.
+    // A hanging Engine must not block the whole node. The runtime lists the containers once the
+    // Engine responds again.
     let listing = tokio::time::timeout(EXISTING_WAIT, watcher::list(shared, &docker));
     let Ok(Ok(found)) = listing.await else {
         return Vec::new();
@@ -371,7 +376,7 @@ async fn existing(shared: &Arc<Shared>) -> Vec<ExistingContainer> {
         .filter_map(|found| labels::container(&labels_of(found)))
         .map(|id| id.pod)
         .collect();
-    // A sandbox of which nothing ran is made again if its pod is still there.
+    // Remove sandboxes without any containers. They are recreated if their pod still exists.
     let is_empty = |found: &ContainerSummary| {
         labels::pod(&labels_of(found)).is_some_and(|pod| !pods.contains(&pod))
     };
@@ -401,7 +406,7 @@ async fn adopt(
         return None;
     }
     let inspecting = docker.inspect_container(&docker_id, None::<InspectContainerOptions>);
-    // Older Engines do not tell of a container while a command that was begun in it hangs.
+    // Older Engines block inspection of a container while an exec in it hangs.
     let found = tokio::time::timeout(EXISTING_WAIT, inspecting)
         .await
         .ok()
@@ -469,19 +474,19 @@ async fn probe(
     coracle_probe::probe(&connect, address, action, timeout).await
 }
 
-/// A connection to a pod's address on the bridge.
+/// Connects to a pod's address on the bridge.
 async fn connect(address: SocketAddr) -> Result<coracle_runtime::ByteStream, OpenError> {
     dialed(address, TcpStream::connect(address)).await
 }
 
-/// The same with the client's address as its source, where the node can translate it.
+/// Like [`connect`], but uses the client's address as the source if the node can arrange that.
 async fn connect_for(
     options: &DockerOptions,
     client: Option<SocketAddr>,
     address: SocketAddr,
 ) -> Result<coracle_runtime::ByteStream, OpenError> {
-    // A pod drops packets with its own address, and a pod with the host's network is not on the
-    // bridge.
+    // A pod drops packets that claim to come from its own address, and a pod on the host network is
+    // not on the bridge.
     if let (Some(connector), Some(SocketAddr::V4(client)), SocketAddr::V4(to)) =
         (&options.connector, client, address)
         && !client.ip().is_loopback()
@@ -502,7 +507,7 @@ async fn connect_for(
     connect(address).await
 }
 
-/// A connection to an address of a pod that is being opened.
+/// Awaits a connection to a pod with a timeout. Errors are worded like those of Go's dialer.
 async fn dialed(
     address: SocketAddr,
     connecting: impl Future<Output = std::io::Result<TcpStream>>,
@@ -535,7 +540,7 @@ impl Runtime for DockerRuntime {
             RuntimeCommand::ListExisting => {
                 let mut looked = self.looked.clone();
                 self.spawn(async move {
-                    // An Engine that does not answer must not keep other pods waiting.
+                    // An unresponsive Engine must not delay other pods.
                     let _ = tokio::time::timeout(EXISTING_WAIT, looked.wait_for(|looked| *looked))
                         .await;
                     let existing = existing(&shared).await;
@@ -567,7 +572,8 @@ impl Runtime for DockerRuntime {
                     result,
                 });
             }),
-            // Docker's store is also its other users': nothing in it is this node's to remove.
+            // Docker's store is shared with other users, so the node must not remove anything from
+            // it.
             RuntimeCommand::ListImages => {
                 shared.tell(RuntimeEvent::Images {
                     disk: DiskUse::default(),
@@ -580,8 +586,8 @@ impl Runtime for DockerRuntime {
                 ));
                 shared.tell(RuntimeEvent::ImageRemoved { id, result });
             }
-            // The WebAssembly runtime measures the claims of all pods, and a node with Docker
-            // always has it.
+            // The WebAssembly runtime measures the claims of all pods, and every node with Docker
+            // also has that runtime.
             RuntimeCommand::MeasureClaims { pod, .. } => {
                 shared.tell(RuntimeEvent::ClaimsMeasured {
                     pod,
@@ -645,8 +651,8 @@ impl Runtime for DockerRuntime {
                 .ok_or_else(|| OpenError::refused("connection refused: the pod has no sandbox"))?;
             let address = SocketAddr::new(address, *port);
             let is_stream = matches!(spec, StreamSpec::Port { .. });
-            // A client from inside the pod reaches its loopback, if this process can enter the
-            // pod's network.
+            // A client inside the pod connects to the pod's loopback interface, provided that this
+            // process can enter its network.
             let network = match from {
                 Some(from) if from.ip().is_loopback() => inside::network(&shared, pod).await.ok(),
                 _ => None,
@@ -681,8 +687,7 @@ impl Runtime for DockerRuntime {
 
 impl Drop for DockerRuntime {
     fn drop(&mut self) {
-        // Not a plain drop: that waits for the threads, and panics where the owner is itself
-        // asynchronous.
+        // A plain drop would wait for the threads, and panic if called from async code.
         if let Some(threads) = self.threads.take() {
             threads.shutdown_background();
         }

@@ -1,20 +1,20 @@
-//! The image of sandboxes, made here byte by byte: nothing can be pulled for it, and a repository
-//! holds no binaries.
+//! The sandbox image, built here byte by byte so that nothing needs to be pulled and the repository
+//! contains no binaries.
 //!
-//! A sandbox's only process holds the pod's namespaces. It waits until it is asked to end. As
-//! process 1 of a shared PID namespace, it also reaps orphans.
+//! A sandbox's only process holds the pod's namespaces, and sleeps until it receives `SIGTERM`. As
+//! PID 1 of a shared PID namespace, it also reaps orphans.
 
 use std::io;
 
 use sha2::{Digest as _, Sha256};
 
-/// The image's name. Another program in it means another tag.
+/// The image's name. Change the tag whenever the program changes.
 pub(crate) const NAME: &str = "coracle.dev/sandbox:1";
-/// Where the program lies in the image.
+/// The program's path in the image.
 const PROGRAM: &str = "sandbox";
 
-/// The program for x86-64. System calls go by number in `rax`, arguments are in `rdi`, `rsi`,
-/// `rdx`, `r10`.
+/// The program for x86-64. The system call number goes in `rax`, and the arguments in `rdi`, `rsi`,
+/// `rdx` and `r10`.
 #[rustfmt::skip]
 const X86_64: &[u8] = &[
     // rt_sigprocmask(SIG_BLOCK, &signals, NULL, 8): only blocked signals can be waited for
@@ -33,7 +33,7 @@ const X86_64: &[u8] = &[
     0x0f, 0x05,                               // syscall
     0x83, 0xf8, 0x0f,                         // cmp  eax, SIGTERM
     0x74, 0x1e,                               // je   end
-    // reap: wait4(-1, NULL, WNOHANG, NULL), until there is no child that ended
+    // reap: wait4(-1, NULL, WNOHANG, NULL), until no exited child is left
     0xb8, 0x3d, 0x00, 0x00, 0x00,             // mov  eax, 61
     0x48, 0xc7, 0xc7, 0xff, 0xff, 0xff, 0xff, // mov  rdi, -1
     0x31, 0xf6,                               // xor  esi, esi
@@ -47,11 +47,11 @@ const X86_64: &[u8] = &[
     0xb8, 0x3c, 0x00, 0x00, 0x00,             // mov  eax, 60
     0x31, 0xff,                               // xor  edi, edi
     0x0f, 0x05,                               // syscall
-    // signals: SIGTERM (15) and SIGCHLD (17), a bit each, the first for signal 1
+    // signals: a bit mask of SIGTERM (15) and SIGCHLD (17), where bit 0 is signal 1
     0x00, 0x40, 0x01, 0x00, 0x00, 0x00, 0x00, 0x00,
 ];
 
-/// The same for AArch64. System calls go by number in `x8`, arguments are in `x0` to `x3`.
+/// The program for AArch64. The system call number goes in `x8`, and the arguments in `x0` to `x3`.
 #[rustfmt::skip]
 const AARCH64: &[u8] = &[
     // rt_sigprocmask(SIG_BLOCK, &signals, NULL, 8)
@@ -88,14 +88,14 @@ const AARCH64: &[u8] = &[
     0x00, 0x40, 0x01, 0x00, 0x00, 0x00, 0x00, 0x00,
 ];
 
-/// Where the program is loaded.
+/// The program's load address.
 const BASE: u64 = 0x40_0000;
 /// The sizes of an ELF file's header and of one program header.
 const HEADER: u16 = 64;
 const PROGRAM_HEADER: u16 = 56;
 
-/// Docker's word for an architecture, ELF's number of it, and the program; `None` for one that
-/// there is no program for.
+/// Returns Docker's name for an architecture, its ELF machine number and the program, or `None` if
+/// it is unsupported.
 fn program(architecture: &str) -> Option<(&'static str, u16, &'static [u8])> {
     match architecture {
         "x86_64" | "amd64" => Some(("amd64", 62, X86_64)),
@@ -104,7 +104,7 @@ fn program(architecture: &str) -> Option<(&'static str, u16, &'static [u8])> {
     }
 }
 
-/// An executable of one loaded segment that begins with its headers.
+/// Builds an executable with a single loadable segment that includes the headers.
 fn elf(machine: u16, code: &[u8]) -> Vec<u8> {
     let start = u64::from(HEADER + PROGRAM_HEADER);
     let size = start + code.len() as u64;
@@ -131,11 +131,11 @@ fn elf(machine: u16, code: &[u8]) -> Vec<u8> {
     file
 }
 
-/// The image as `docker load` takes it, for a machine of this architecture.
+/// Builds the image for this architecture as an archive for `docker load`.
 ///
 /// # Errors
 ///
-/// When there is no program for it.
+/// Fails if the architecture is unsupported.
 pub(crate) fn archive(architecture: &str) -> io::Result<Vec<u8>> {
     let unknown = || {
         io::Error::other(format!(
@@ -181,7 +181,7 @@ fn hex(bytes: &[u8]) -> String {
 mod tests {
     use super::*;
 
-    /// A program must contain its own data after any edit: the signals are its last 8 bytes.
+    /// Checks that the signal mask is still the last 8 bytes of each program.
     #[test]
     fn programs_end_with_the_signals_that_they_wait_for() {
         for architecture in ["amd64", "arm64"] {
@@ -212,7 +212,7 @@ mod tests {
         let mut child = std::process::Command::new(&path).spawn().unwrap();
         assert!(child.try_wait().unwrap().is_none());
         let pid = child.id().to_string();
-        // The signal may come before the program has begun: then it ends by the signal itself.
+        // The signal may arrive before the program has blocked it, and then kills the process.
         assert!(
             std::process::Command::new("kill")
                 .arg(&pid)

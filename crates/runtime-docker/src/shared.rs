@@ -20,31 +20,27 @@ use crate::volume::{Backing, PodDir};
 /// A container's state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum State {
-    /// It was created.
     Created,
-    /// It is being started.
     Starting,
-    /// It ended before it was told that it runs; the exit code, where Docker said it.
+    /// The container exited before its start was reported. Holds the exit code, if Docker gave one.
     EndedEarly(Option<i32>),
-    /// It runs.
     Running,
-    /// It ended, and that was told.
+    /// The container has exited, and that has been reported.
     Ended(Exit),
 }
 
-/// A container that the agent knows of.
+/// A container that the agent knows about.
 #[derive(Clone, Debug)]
 pub(crate) struct Tracked {
-    /// Docker's id of it.
+    /// The container's Docker ID.
     pub(crate) docker: String,
     pub(crate) state: State,
-    /// The signal that asks it to end.
     pub(crate) stop_signal: String,
-    /// Its output is a terminal's.
+    /// Whether the container has a terminal.
     pub(crate) tty: bool,
-    /// Whether its output was read to its end.
+    /// Whether the container's output has been read to the end.
     pub(crate) drained: watch::Receiver<bool>,
-    /// Tells that.
+    /// The sending side of `drained`.
     pub(crate) reading: Arc<watch::Sender<bool>>,
 }
 
@@ -66,28 +62,28 @@ impl Tracked {
 /// A pod's sandbox.
 #[derive(Debug)]
 struct KnownSandbox {
-    /// Docker's id of it.
+    /// The sandbox's Docker ID.
     docker: String,
     /// The pod's address.
     address: IpAddr,
-    /// It was seen running, and nothing was heard since that could have ended it.
+    /// Whether the sandbox was seen running and nothing since suggests that it has stopped.
     runs: bool,
-    /// Its network, once a caller has entered it.
+    /// The sandbox's network namespace, once a caller has entered it.
     network: Option<PodNetwork>,
     /// Held while a task recreates the sandbox.
     gate: Arc<tokio::sync::Mutex<()>>,
 }
 
-/// More than a node has pods, so that only the shutdown waits for permits.
+/// More permits than a node has pods, so that only shutdown ever waits for them.
 pub(crate) const CHANGE_PERMITS: u32 = 1 << 24;
-/// How many containers the Engine creates or starts at once. With a hundred, it answers nothing for
-/// minutes.
+/// The maximum number of containers that the Engine creates or starts concurrently. With a hundred,
+/// it stops responding for minutes.
 const STARTS_MAX: usize = 8;
 
 #[derive(Debug)]
 pub(crate) struct Shared {
     pub(crate) options: DockerOptions,
-    /// The folder of the pods' files, absolute: Docker mounts parts of it.
+    /// The directory of the pods' files. The path is absolute, because Docker mounts parts of it.
     pub(crate) state_dir: PathBuf,
     pub(crate) engine: Engine,
     pub(crate) host: Arc<dyn RuntimeHost>,
@@ -97,25 +93,26 @@ pub(crate) struct Shared {
     sandboxes: Mutex<BTreeMap<Uid, KnownSandbox>>,
     /// The volumes of pods, by name.
     volumes: Mutex<BTreeMap<Uid, BTreeMap<String, Backing>>>,
-    /// The pods of which the Engine may have something; `None`: any. Other pods need no lookup.
+    /// The pods that may have objects in the Engine, or `None` if that is unknown. Other pods need
+    /// no lookup.
     touched: Mutex<Option<BTreeSet<Uid>>>,
-    /// Commands of probes that run on after their time, by Docker's id of each.
+    /// The Docker IDs of probe commands that are still running after their timeout.
     lingering: Mutex<BTreeMap<ContainerId, Vec<String>>>,
-    /// Whether the agent got the list of existing containers, and whether the Engine was available
-    /// for it.
+    /// Whether the agent has received the list of existing containers. `saw_existing` says whether
+    /// the Engine was available for it.
     pub(crate) told_existing: AtomicBool,
     pub(crate) saw_existing: AtomicBool,
-    /// The Engine can lower a process's OOM score.
+    /// Whether the Engine can lower a process's OOM score.
     pub(crate) protects: AtomicBool,
-    /// Whether that is known. The task that finds out holds the lock.
+    /// Whether `protects` has been determined. The task that is finding out holds the lock.
     pub(crate) protection_known: tokio::sync::Mutex<bool>,
-    /// The network was found or made since the Engine was connected.
+    /// Whether the network has been found or created since the Engine was connected.
     pub(crate) network_ready: tokio::sync::Mutex<bool>,
-    /// A task holds one of its [`CHANGE_PERMITS`] while it changes a pod on the Engine. The
-    /// shutdown closes it.
+    /// A task holds one of these [`CHANGE_PERMITS`] while it changes a pod in the Engine. Shutdown
+    /// closes the semaphore.
     pub(crate) changes: tokio::sync::Semaphore,
     pub(crate) starts: tokio::sync::Semaphore,
-    /// The pods whose removal waits behind their other commands.
+    /// The pods whose removal is queued behind their other commands.
     pub(crate) removed: watch::Sender<BTreeSet<Uid>>,
 }
 
@@ -147,7 +144,8 @@ impl Shared {
         }
     }
 
-    /// Waits until the Engine may create or start one more container.
+    /// Waits until the Engine may create or start one more container. Fails if the pod is deleted
+    /// or the node stops in the meantime.
     pub(crate) async fn start_permit(
         &self,
         pod: &Uid,
@@ -164,7 +162,7 @@ impl Shared {
         self.host.event(event);
     }
 
-    /// The folder of a pod.
+    /// Returns a pod's directory.
     pub(crate) fn pod_dir(&self, pod: &Uid) -> Result<PodDir, String> {
         Ok(PodDir(
             self.state_dir
@@ -185,19 +183,18 @@ impl Shared {
             .unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The commands of probes that run on after their time.
+    /// Returns the probe commands that are still running after their timeout.
     pub(crate) fn lingering(&self) -> MutexGuard<'_, BTreeMap<ContainerId, Vec<String>>> {
         self.lingering
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A container that the agent knows of.
     pub(crate) fn container(&self, id: &ContainerId) -> Option<Tracked> {
         self.containers().get(id).cloned()
     }
 
-    /// All of them, by which has which Docker id.
+    /// Returns all tracked containers.
     pub(crate) fn all(&self) -> Vec<(ContainerId, Tracked)> {
         self.containers()
             .iter()
@@ -205,7 +202,7 @@ impl Shared {
             .collect()
     }
 
-    /// The containers of a pod.
+    /// Returns a pod's tracked containers.
     pub(crate) fn of_pod(&self, pod: &Uid) -> Vec<(ContainerId, Tracked)> {
         self.all()
             .into_iter()
@@ -237,12 +234,13 @@ impl Shared {
         self.touched.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The pods of which the Engine had something when everything was listed.
+    /// Records the pods that had objects in the Engine in a full listing.
     pub(crate) fn found(&self, pods: BTreeSet<Uid>) {
         self.touched().get_or_insert_default().extend(pods);
     }
 
-    /// Whether the Engine may have something of a pod from before. From now on it may.
+    /// Returns whether the Engine may already have objects of a pod, and records that it may from
+    /// now on.
     pub(crate) fn touch(&self, pod: &Uid) -> bool {
         self.touched()
             .as_mut()
@@ -256,7 +254,7 @@ impl Shared {
             .map(|tracked| std::mem::replace(&mut tracked.state, state))
     }
 
-    /// Tells that a container ended, once.
+    /// Reports that a container has exited, unless that has already been reported.
     pub(crate) fn ended(&self, id: &ContainerId, exit: Exit) {
         let before = self.set_state(id, State::Ended(exit.clone()));
         if !matches!(before, None | Some(State::Ended(_))) {
@@ -267,7 +265,7 @@ impl Shared {
         }
     }
 
-    /// A pod's sandbox was found running, or made.
+    /// Records that a pod's sandbox was created or found running.
     pub(crate) fn set_sandbox(&self, pod: &Uid, docker: String, address: IpAddr) {
         let mut sandboxes = self.sandboxes();
         let before = sandboxes.remove(pod);
@@ -275,6 +273,7 @@ impl Shared {
             .as_ref()
             .map(|known| Arc::clone(&known.gate))
             .unwrap_or_default();
+        // A restarted or recreated sandbox has a new network namespace, so drop the cached one.
         let network = before
             .filter(|known| known.runs && known.docker == docker)
             .and_then(|known| known.network);
@@ -290,7 +289,7 @@ impl Shared {
         );
     }
 
-    /// The lock for recreating a pod's sandbox.
+    /// Returns the lock for recreating a pod's sandbox.
     pub(crate) fn gate(&self, pod: &Uid) -> Arc<tokio::sync::Mutex<()>> {
         self.sandboxes()
             .get(pod)
@@ -298,7 +297,7 @@ impl Shared {
             .unwrap_or_default()
     }
 
-    /// The network of a pod's sandbox, where it is known.
+    /// Returns the cached network namespace of a pod's sandbox.
     pub(crate) fn network(&self, pod: &Uid) -> Option<PodNetwork> {
         self.sandboxes()
             .get(pod)
@@ -307,7 +306,7 @@ impl Shared {
             .clone()
     }
 
-    /// The network of this sandbox of a pod was found.
+    /// Caches a sandbox's network namespace, unless the sandbox has since been replaced.
     pub(crate) fn set_network(&self, pod: &Uid, docker: &str, network: PodNetwork) {
         if let Some(known) = self
             .sandboxes()
@@ -322,12 +321,12 @@ impl Shared {
         self.volumes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The volumes of a pod, by name.
+    /// Returns a pod's volumes by name.
     pub(crate) fn volumes(&self, pod: &Uid) -> BTreeMap<String, Backing> {
         self.all_volumes().get(pod).cloned().unwrap_or_default()
     }
 
-    /// A volume of a pod was made, or replaced.
+    /// Records a pod's new or replaced volume.
     pub(crate) fn set_volume(&self, pod: &Uid, name: &str, place: Backing) {
         self.all_volumes()
             .entry(pod.clone())
@@ -350,7 +349,7 @@ impl Shared {
         }
     }
 
-    /// The Docker id of a pod's sandbox that certainly ran a moment ago.
+    /// Returns the Docker ID of a pod's sandbox if it is believed to be running.
     pub(crate) fn running_sandbox(&self, pod: &Uid) -> Option<String> {
         self.sandboxes()
             .get(pod)
@@ -358,30 +357,30 @@ impl Shared {
             .map(|sandbox| sandbox.docker.clone())
     }
 
-    /// The address of a pod that has a sandbox.
+    /// Returns the address of a pod that has a sandbox.
     pub(crate) fn address(&self, pod: &Uid) -> Option<IpAddr> {
         self.sandboxes().get(pod).map(|sandbox| sandbox.address)
     }
 
-    /// The Docker id of a pod's sandbox.
+    /// Returns the Docker ID of a pod's sandbox.
     pub(crate) fn sandbox(&self, pod: &Uid) -> Option<String> {
         self.sandboxes()
             .get(pod)
             .map(|sandbox| sandbox.docker.clone())
     }
 
-    /// The pods that have a sandbox.
+    /// Returns the pods that have a sandbox.
     pub(crate) fn pods(&self) -> BTreeSet<Uid> {
         self.sandboxes().keys().cloned().collect()
     }
 }
 
-/// Why something cannot be done without the Engine.
+/// Wraps a message as a container creation error.
 pub(crate) fn no_create(why: impl Into<String>) -> ContainerError {
     ContainerError::Create(why.into())
 }
 
-/// The exit of a container that has vanished.
+/// Returns the exit status for a container that has vanished.
 pub(crate) fn lost(message: &str) -> Exit {
     Exit {
         code: 137,

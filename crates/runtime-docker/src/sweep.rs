@@ -1,8 +1,8 @@
 //! Finds the leftovers of killed in-memory clusters by their owner label, and removes them.
 //!
-//! The sweep removes only objects whose labelled owner is certainly gone ([`Owner::life`]).
-//! Clusters that keep their state have no such label: their containers run on until they are taken
-//! over.
+//! The sweep only removes objects whose labeled owner has definitely exited ([`Owner::life`]).
+//! Persistent clusters have no such label, and their containers keep running until they are
+//! adopted.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
@@ -19,16 +19,16 @@ use crate::labels::{self, Labels};
 use crate::owner::{Life, Owner};
 use crate::{cgroup, machine, watch};
 
-/// How many containers are removed at a time.
+/// The maximum number of containers removed concurrently.
 const REMOVED_AT_ONCE: usize = 8;
-/// The name prefix of an in-memory cluster's folder, and the file that names its owner.
+/// The name prefix of an in-memory cluster's directory, and the file that records its owner.
 pub(crate) const FOLDER: &str = "coracle-docker-";
 pub(crate) const OWNER_FILE: &str = "owner";
 
-/// An owner's objects on the Engine, by name or id.
+/// An owner's objects in the Engine, by name or ID.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Estate {
-    /// Containers, and which of them run.
+    /// The containers, and whether each is running.
     containers: Vec<(String, bool)>,
     volumes: Vec<String>,
     networks: Vec<String>,
@@ -36,7 +36,7 @@ struct Estate {
     pods: BTreeSet<Uid>,
 }
 
-/// Removes the leftovers of dead owners, on the Engine and in the folder for temporary files.
+/// Removes the leftovers of dead owners from the Engine and from the temporary directory.
 pub(crate) async fn abandoned(docker: &Docker) {
     let estates = match estates(docker).await {
         Ok(estates) => estates,
@@ -64,12 +64,12 @@ pub(crate) async fn abandoned(docker: &Docker) {
     }
 }
 
-/// Whether the owner's objects are safe to remove.
+/// Returns whether the owner's objects are safe to remove.
 fn is_free(owner: &Owner, estate: &Estate, life: impl Fn(&Owner) -> Life) -> bool {
     match life(owner) {
         Life::Living => false,
         Life::Ended => true,
-        // A running container started after the boot, which contradicts its label.
+        // A running container must have started after the boot, which contradicts its label.
         Life::BeforeBoot => !estate.containers.iter().any(|(_, runs)| *runs),
     }
 }
@@ -123,7 +123,7 @@ async fn estates(docker: &Docker) -> Result<BTreeMap<Owner, Estate>, String> {
     Ok(estates)
 }
 
-/// The owner that labels name, where they are Coracle's in all else.
+/// Returns the owner in a set of labels, provided that Coracle's other labels are present too.
 pub(crate) fn owner_of(labels: Option<&Labels>) -> Option<Owner> {
     let labels = labels.filter(|labels| {
         labels.contains_key(labels::CLUSTER) && labels.contains_key(labels::NODE)
@@ -162,7 +162,7 @@ async fn remove(docker: &Docker, estate: &Estate) {
     }
 }
 
-/// The folders below `parent` of owners that are gone, as far as they are this user's.
+/// Lists the current user's directories under `parent` whose owners have exited.
 fn folders(parent: &Path) -> Vec<PathBuf> {
     use std::os::unix::fs::MetadataExt as _;
 
@@ -170,6 +170,7 @@ fn folders(parent: &Path) -> Vec<PathBuf> {
     let mut abandoned = Vec::new();
     for entry in std::fs::read_dir(parent).into_iter().flatten().flatten() {
         let path = entry.path();
+        // Anyone can write to the temporary directory, so ignore symlinks and other users' entries.
         let is_ours = std::fs::symlink_metadata(&path)
             .is_ok_and(|found| found.is_dir() && Some(found.uid()) == user);
         if !is_ours || !entry.file_name().to_string_lossy().starts_with(FOLDER) {

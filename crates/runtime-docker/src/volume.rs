@@ -1,12 +1,13 @@
-//! The files of a pod: folders that containers mount, and those of the containers themselves
-//! (termination message, hosts, resolver).
+//! A pod's files: the directories that containers mount, and per-container files such as the
+//! termination message, `hosts` and `resolv.conf`.
 //!
-//! Projected files change as under a kubelet. A container sees links through `..data`, and one
-//! rename points `..data` at a new folder. So a reader sees all old contents or all new ones.
+//! Projected files are updated as the kubelet does it. A container sees symlinks through `..data`,
+//! and a single rename points `..data` at a new directory. A reader therefore sees either all old
+//! contents or all new ones.
 //!
-//! A container may put links into a volume that it writes to, at any moment. So the path of a
-//! `subPath` in such a volume is never looked up here and mounted later. The part is pinned
-//! ([`pins`]), or Docker Engine gets the volume and finds the part without leaving it.
+//! A container can plant symlinks in a writable volume at any moment, so a `subPath` there is never
+//! resolved first and mounted later. Either the subpath is pinned ([`pins`]), or Docker Engine
+//! receives the whole volume and resolves the subpath without letting it escape.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -31,32 +32,33 @@ use coracle_sandbox::pod_files::{
 use coracle_sandbox::usage::measure_volumes;
 use pins::Pins;
 
-/// The link through which given files are seen, and the temporary name of its replacement.
+/// The symlink through which projected files are accessed, and the temporary name of its
+/// replacement.
 const DATA: &str = "..data";
 const DATA_NEXT: &str = "..data_next";
 
 /// A mount in a container's file system.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Mounted {
-    /// A path of the node.
+    /// A bind mount of a path on the node.
     Path {
         host: PathBuf,
         path: String,
         read_only: bool,
         propagation: Propagation,
     },
-    /// A volume of Docker's, or the part of it that this path in it leads to.
+    /// A Docker volume, or the subpath `part` of one.
     Volume {
         name: String,
         part: Option<String>,
         path: String,
         read_only: bool,
     },
-    /// An empty, read-only folder that hides the files below it.
+    /// An empty, read-only directory that hides the files beneath it.
     Empty { path: String },
 }
 
-/// A volume that is a path of the node, as [`VolumeSource::HostPath`] describes it.
+/// A volume that is a path on the node, as described by [`VolumeSource::HostPath`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct HostPath {
     pub(crate) path: PathBuf,
@@ -65,7 +67,8 @@ pub(crate) struct HostPath {
 }
 
 impl HostPath {
-    /// The folder whose files get a pod's `fsGroup`. `None`: the policy leaves them alone.
+    /// Returns the directory whose files should get the pod's `fsGroup`, or `None` if the policy
+    /// leaves them alone.
     pub(crate) fn for_group(
         &self,
         group: u32,
@@ -89,24 +92,23 @@ impl HostPath {
     }
 }
 
-/// Where a volume of a pod is.
+/// The storage behind a pod's volume.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Backing {
-    /// A folder that containers write to.
+    /// A directory that containers write to.
     Folder(PathBuf),
-    /// A folder of given files: mounts are read-only.
+    /// A directory of files that the node provides, which is always mounted read-only.
     Given(PathBuf),
-    /// A path of the node.
+    /// A path on the node.
     Host(HostPath),
-    /// In memory: a volume of Docker's.
+    /// An in-memory Docker volume.
     Memory(Memory),
-    /// A folder that containers write to, which Docker has as a volume of this name as well: its
-    /// parts are mounted through that.
+    /// A writable directory that is also registered as the Docker volume `name`, through which its
+    /// subpaths are mounted.
     Shared { folder: PathBuf, name: String },
 }
 
 impl Backing {
-    /// The volume of Docker's that it is.
     pub(crate) fn memory(&self) -> Option<&Memory> {
         if let Self::Memory(memory) = self {
             Some(memory)
@@ -116,22 +118,22 @@ impl Backing {
     }
 }
 
-/// A volume of Docker's in memory.
+/// An in-memory Docker volume.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Memory {
     pub(crate) name: String,
-    /// Where the Engine has it mounted, where this process sees that.
+    /// The Engine's mount point, if this process can see it.
     pub(crate) folder: Option<PathBuf>,
-    /// The Engine mounts parts of volumes.
+    /// Whether the Engine can mount subpaths of volumes.
     pub(crate) has_parts: bool,
 }
 
-/// The folder of a pod.
+/// A pod's directory.
 #[derive(Clone, Debug)]
 pub(crate) struct PodDir(pub(crate) PathBuf);
 
 impl PodDir {
-    /// Makes the folder, the hosts file and the resolver's.
+    /// Creates the directory, along with the `hosts` and `resolv.conf` files.
     pub(crate) fn create(&self, sandbox: &Sandbox) -> Result<(), String> {
         private_dir(&self.0).map_err(at("make", &self.0))?;
         let files = [
@@ -140,7 +142,8 @@ impl PodDir {
         ];
         for (name, text) in files {
             let path = self.0.join(name);
-            // In place: containers have the file itself mounted.
+            // Write in place. Containers bind-mount the file itself, so they would not see a
+            // replacement.
             fs::write(&path, text).map_err(at("write", &path))?;
             fs::set_permissions(&path, fs::Permissions::from_mode(0o644))
                 .map_err(at("write", &path))?;
@@ -148,12 +151,13 @@ impl PodDir {
         Ok(())
     }
 
-    /// The disk usage of the pod's volumes. Docker measures the containers' other files.
+    /// Measures the disk usage of the pod's volumes. Docker measures the containers' other files.
     pub(crate) fn used(&self) -> StorageUse {
         measure_volumes(&self.0.join("volumes"))
     }
 
-    /// The folder of a volume, and the mode that it has for a group; `None`: it is the node's own.
+    /// Returns a volume's directory and its mode under an `fsGroup`, or `None` for host paths and
+    /// images.
     pub(crate) fn folder_for_group(
         &self,
         name: &str,
@@ -167,7 +171,8 @@ impl PodDir {
         })
     }
 
-    /// Makes a volume, or replaces its contents; `None`: it is one that Docker keeps in memory.
+    /// Creates a volume or replaces its contents. In-memory and image volumes are handled
+    /// elsewhere.
     pub(crate) fn write_volume(
         &self,
         name: &str,
@@ -240,19 +245,19 @@ impl PodDir {
         Ok(mounted)
     }
 
-    /// Makes the empty file for an instance's termination message, and returns its path.
+    /// Creates the empty file for an instance's termination message, and returns its path.
     fn create_termination_message(&self, spec: &ContainerSpec) -> Result<PathBuf, String> {
         let directory = container_dir(&self.0, &spec.id.container, spec.id.instance)?;
         private_dir(&directory).map_err(at("make", &directory))?;
         let message = directory.join("termination-message");
         fs::write(&message, b"").map_err(at("write", &message))?;
-        // Any user of the container may write it.
+        // The container may run as any user, so make the file world-writable.
         fs::set_permissions(&message, fs::Permissions::from_mode(0o666))
             .map_err(at("write", &message))?;
         Ok(message)
     }
 
-    /// An instance's termination message.
+    /// Reads an instance's termination message.
     pub(crate) fn termination_message(&self, container: &str, instance: u32) -> Option<String> {
         let path = container_dir(&self.0, container, instance)
             .ok()?
@@ -271,7 +276,7 @@ impl PodDir {
     }
 }
 
-/// A mount, with its `subPath` followed.
+/// Resolves a mount, including its `subPath`.
 fn resolve(mount: &Mount, place: Backing, pins: Option<&Pins>) -> Result<Mounted, String> {
     let (host, given) = match (place, &mount.sub_path) {
         (Backing::Memory(memory), _) => return resolve_memory(mount, memory, pins),
@@ -303,7 +308,7 @@ fn resolve(mount: &Mount, place: Backing, pins: Option<&Pins>) -> Result<Mounted
     })
 }
 
-/// The same for a volume in memory.
+/// Like [`resolve`], but for an in-memory volume.
 fn resolve_memory(mount: &Mount, memory: Memory, pins: Option<&Pins>) -> Result<Mounted, String> {
     let path = mount.path.clone();
     let read_only = mount.read_only;
@@ -346,8 +351,8 @@ fn without_parts(mount: &Mount) -> String {
     )
 }
 
-/// A part of one of Docker's volumes; made as a folder where it is missing and this process sees
-/// the volume.
+/// Mounts a subpath of a Docker volume. A missing subpath is created as a directory if this process
+/// can see the volume.
 fn part_of(
     mount: &Mount,
     name: String,
@@ -377,24 +382,24 @@ fn part_of(
     })
 }
 
-/// A file or folder of a volume that containers only read.
+/// Resolves a subpath of a volume that containers can only read.
 fn given_file(volume: &Path, sub_path: &str) -> Result<PathBuf, String> {
     let failed = |error: io::Error| format!("failed to prepare subPath {sub_path:?}: {error}");
     let found = fs::canonicalize(volume.join(relative(sub_path)?)).map_err(failed)?;
-    // An image may have links to any path, and here they would lead to the node's files.
+    // An image may contain symlinks to any path, which here would resolve to the node's files.
     if !found.starts_with(fs::canonicalize(volume).map_err(failed)?) {
         return Err(outside(sub_path, &io::ErrorKind::PermissionDenied.into()));
     }
     Ok(found)
 }
 
-/// The kubelet's checks of `hostPath.type`.
+/// Performs the kubelet's checks for `hostPath.type`.
 fn host_path(path: &Path, expects: &str) -> Result<(), String> {
     use std::os::unix::fs::FileTypeExt as _;
 
     let wanted = HostPathType::parse(expects).unwrap_or(HostPathType::UNSET);
     let found = fs::metadata(path).map(|found| found.file_type()).ok();
-    // Docker mounts only paths that exist.
+    // Docker can only mount paths that exist.
     match wanted.creates.filter(|_| found.is_none()) {
         Some(FileKind::File) => return fs::write(path, b"").map_err(at("make", path)),
         Some(_) => return fs::create_dir_all(path).map_err(at("make", path)),
@@ -417,10 +422,10 @@ fn host_path(path: &Path, expects: &str) -> Result<(), String> {
     }
 }
 
-/// Puts exactly these files into a volume, atomically for readers.
+/// Replaces a volume's contents with these files, atomically for readers.
 ///
-/// The volumes of `coracle_sandbox` replace each file in place instead: they also run on Windows,
-/// where creating a link needs a privilege.
+/// `coracle_sandbox` replaces each file in place instead, because it also runs on Windows, where
+/// creating a symlink requires a privilege.
 fn project_files(folder: &Path, files: &[VolumeFile], group: Option<u32>) -> Result<(), String> {
     fs::create_dir_all(folder).map_err(at("make", folder))?;
     own(folder, group, 0o755)?;
@@ -446,8 +451,8 @@ fn project_files(folder: &Path, files: &[VolumeFile], group: Option<u32>) -> Res
         .mode(0o755)
         .create(&fresh)
         .map_err(at("make", &fresh))?;
-    // The group comes with the volume's folder. To set the mode would take it from a process that
-    // is not of the group.
+    // The directory inherits its group and setgid bit from the volume. Change the mode only if
+    // necessary, because that clears the bit when this process is not in the group.
     if mode_of(&fresh)? & 0o777 != 0o755 {
         fs::set_permissions(&fresh, fs::Permissions::from_mode(0o755))
             .map_err(at("make", &fresh))?;
@@ -455,6 +460,7 @@ fn project_files(folder: &Path, files: &[VolumeFile], group: Option<u32>) -> Res
     for file in files {
         write_file(&fresh, file, group)?;
     }
+    // A symlink cannot be retargeted atomically, so create a new one and rename it over `..data`.
     let link = folder.join(DATA_NEXT);
     let data = folder.join(DATA);
     let _ = fs::remove_file(&link);
@@ -472,7 +478,7 @@ fn project_files(folder: &Path, files: &[VolumeFile], group: Option<u32>) -> Res
     Ok(())
 }
 
-/// The other of two names, so that the visible folder is never written to.
+/// Alternates between two names, so that the visible directory is never written to.
 fn next_name(current: Option<&Path>) -> String {
     if current == Some(Path::new("..0")) {
         "..1".into()
@@ -498,13 +504,14 @@ fn write_file(fresh: &Path, file: &VolumeFile, group: Option<u32>) -> Result<(),
         .map_err(at("write", &path))?;
     let owner = file.owner.filter(|_| crate::machine::gives_away());
     let mode = if owner.is_some() { 0o600 } else { file.mode };
-    // The pod's group may read it, regardless of the volume's mode.
+    // The pod's group may read the file, regardless of the volume's mode.
     let mode = if group.is_some() { mode | 0o040 } else { mode };
     fs::set_permissions(&path, fs::Permissions::from_mode(mode)).map_err(at("write", &path))?;
     std::os::unix::fs::chown(&path, owner, group).map_err(at("give away", &path))
 }
 
-/// Makes a link through `..data` for each name, and removes those of names that are no more.
+/// Creates a symlink through `..data` for each name, and removes the symlinks of names that are
+/// gone.
 fn show(folder: &Path, names: &BTreeSet<&str>) -> Result<(), String> {
     for name in names {
         let link = folder.join(name);
@@ -524,7 +531,7 @@ fn show(folder: &Path, names: &BTreeSet<&str>) -> Result<(), String> {
     Ok(())
 }
 
-/// Whether a folder has exactly these files.
+/// Returns whether a directory contains exactly these files.
 fn is_same(folder: &Path, files: &[VolumeFile]) -> bool {
     let same = |file: &VolumeFile| {
         fs::read(folder.join(&file.path)).is_ok_and(|found| found == file.contents)
@@ -545,7 +552,7 @@ fn count(folder: &Path) -> usize {
         .sum()
 }
 
-/// Sets the group and mode of a volume's folder. New files inherit the group.
+/// Sets the group and mode of a volume's directory. New files inherit the group.
 fn own(folder: &Path, group: Option<u32>, mode: u32) -> Result<(), String> {
     let mode = if group.is_some() { mode | 0o2070 } else { mode };
     let found = fs::metadata(folder).map_err(at("read", folder))?;
@@ -564,7 +571,7 @@ fn mode_of(path: &Path) -> Result<u32, String> {
         .map_err(at("read", path))
 }
 
-/// `/etc/hosts` of a pod.
+/// Renders a pod's `/etc/hosts`.
 fn hosts(sandbox: &Sandbox) -> String {
     if sandbox.namespaces.host_network {
         let own = fs::read_to_string("/etc/hosts").unwrap_or_default();
@@ -600,7 +607,7 @@ fn aliases(sandbox: &Sandbox) -> String {
     )
 }
 
-/// `/etc/resolv.conf` of a pod.
+/// Renders a pod's `/etc/resolv.conf`.
 fn resolver(sandbox: &Sandbox) -> String {
     let resolver = &sandbox.resolver;
     let mut text = String::new();
@@ -617,7 +624,7 @@ fn resolver(sandbox: &Sandbox) -> String {
     text
 }
 
-/// Makes a folder that only its owner reads, and those above it.
+/// Creates a directory and its parents, accessible only to their owner.
 pub(crate) fn private_dir(path: &Path) -> io::Result<()> {
     fs::DirBuilder::new()
         .recursive(true)

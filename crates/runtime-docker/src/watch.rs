@@ -1,5 +1,4 @@
-//! Watches containers through Docker's events, and lists all of ours again after each
-//! disconnection.
+//! Watches containers through Docker's events, and lists them again after every disconnection.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -22,19 +21,19 @@ use crate::engine_errors::is_being_removed;
 use crate::shared::{Shared, State, Tracked, lost};
 use crate::{labels, sweep};
 
-/// How long the end of a container waits for the rest of its output to be read: a following client
-/// hears nothing after the end.
+/// How long reporting an exit waits for the rest of the container's output. A client that follows
+/// the log receives nothing after the exit.
 const DRAIN_WAIT: Duration = Duration::from_secs(10);
-/// How long the end of a killed container with a memory limit waits for a late OOM event.
+/// How long to wait for a late OOM event after a container with a memory limit was killed.
 const OOM_EVENT_WAIT: Duration = Duration::from_millis(500);
 /// The message for a container that another client of the Engine removed.
 const REMOVED: &str = "the container was removed from Docker by somebody else";
 
-/// Keeps the connection, and reports events, until the runtime goes. `looked` is told once the
-/// Engine was looked for.
+/// Maintains the connection and reports events until the runtime is dropped. `looked` is set after
+/// the first connection attempt.
 ///
-/// After a defect the watch starts again: without the watch the node would hear of no container's
-/// end.
+/// The watch restarts after a panic, because without it the node would never learn that a container
+/// has exited.
 pub(crate) async fn keep(shared: Arc<Shared>, looked: watch::Sender<bool>) {
     while tokio::spawn(stay_connected(Arc::clone(&shared), looked.clone()))
         .await
@@ -93,12 +92,13 @@ async fn stay_connected(shared: Arc<Shared>, looked: watch::Sender<bool>) {
     }
 }
 
-/// Follows the events until there are no more.
+/// Follows Docker's events until the stream ends.
 async fn follow(shared: &Arc<Shared>, docker: &Docker) {
     let mut filters = labels::filter(&shared.options, None);
     filters.insert("type".into(), vec!["container".into()]);
     filters.insert("event".into(), vec!["die".into(), "destroy".into()]);
-    // Events start before the listing, so none falls between the two. Duplicates are ignored.
+    // Request events from before the listing, so that none falls between the two. Duplicates are
+    // ignored.
     let since = SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .unwrap_or_default()
@@ -127,7 +127,7 @@ async fn follow(shared: &Arc<Shared>, docker: &Docker) {
     looking.abort();
 }
 
-/// Everything that is ours, by Docker's id.
+/// Lists all of this node's containers by Docker ID.
 pub(crate) async fn list(
     shared: &Shared,
     docker: &Docker,
@@ -148,7 +148,7 @@ pub(crate) async fn list(
         .collect())
 }
 
-/// The pods that containers are of.
+/// Returns the pods that these containers belong to.
 pub(crate) fn pods_of(found: &HashMap<String, ContainerSummary>) -> BTreeSet<Uid> {
     found
         .values()
@@ -172,8 +172,8 @@ async fn look(shared: &Arc<Shared>, docker: &Docker) {
             Some(_) => ended(shared, docker, id, None),
         }
     }
-    // Removes pods that were deleted while the Engine was away. The agent decides about pods from
-    // before its first listing.
+    // If the agent's initial listing missed the Engine, remove the containers of pods that it does
+    // not know. Until that listing has been sent, the decision is the agent's.
     if !shared.told_existing.load(Ordering::Acquire) {
         return;
     }
@@ -191,7 +191,7 @@ async fn look(shared: &Arc<Shared>, docker: &Docker) {
     }
 }
 
-/// Whether Docker's word for a state means that there are processes.
+/// Returns whether a container in this state has processes.
 pub(crate) fn is_alive(state: ContainerSummaryStateEnum) -> bool {
     use ContainerSummaryStateEnum::{PAUSED, RESTARTING, RUNNING};
     matches!(state, RUNNING | PAUSED | RESTARTING)
@@ -208,7 +208,7 @@ pub(crate) async fn remove(docker: &Docker, id: &str) -> bool {
         Ok(()) => true,
         Err(error) if is_missing(&error) => true,
         Err(error) => {
-            // Another request may remove it at this moment.
+            // Another request may be removing the container right now, which counts as success.
             let error = sentence(&error);
             tracing::debug!(container = id, error, "a container is not removed yet");
             is_being_removed(&error)
@@ -236,8 +236,8 @@ fn happened(shared: &Arc<Shared>, docker: &Docker, event: EventMessage) {
     }
 }
 
-/// Without its sandbox a pod has no network: its containers end with it, and are started again as
-/// their pod says.
+/// Handles the exit of a sandbox. The pod has no network without it, so its containers are killed
+/// and then restarted according to their policy.
 fn sandbox_ended(
     shared: &Arc<Shared>,
     docker: &Docker,
@@ -253,7 +253,7 @@ fn sandbox_ended(
     }
 }
 
-/// Ends the containers of a pod that have lost their network.
+/// Kills the containers of a pod that has lost its network.
 pub(crate) fn kill_containers(shared: &Shared, docker: &Docker, pod: &Uid) {
     shared.host.network_lost(pod);
     for (_, tracked) in shared
@@ -266,7 +266,7 @@ pub(crate) fn kill_containers(shared: &Shared, docker: &Docker, pod: &Uid) {
             let options = KillContainerOptions {
                 signal: "KILL".into(),
             };
-            // Ignore the error for a container that does not run.
+            // This fails if the container has already exited, which is fine.
             let _ = docker.kill_container(&tracked.docker, Some(options)).await;
         });
     }
@@ -280,6 +280,7 @@ pub(crate) fn ended(shared: &Arc<Shared>, docker: &Docker, id: ContainerId, code
             let docker = docker.clone();
             tokio::spawn(async move { tell_end(&shared, &docker, &id, code).await });
         }
+        // The start has not been reported yet, so `start_container` reports the exit afterward.
         Some(State::Starting) => _ = shared.set_state(&id, State::EndedEarly(code)),
         _ => {}
     }
@@ -295,12 +296,12 @@ async fn tell_end(shared: &Shared, docker: &Docker, id: &ContainerId, code: Opti
     shared.ended(id, exit);
 }
 
-/// Waits until the output of a container that has ended was read.
+/// Waits until an exited container's output has been read, or until the timeout.
 pub(crate) async fn drained(mut container: Tracked) {
     let _ = tokio::time::timeout(DRAIN_WAIT, container.drained.wait_for(|drained| *drained)).await;
 }
 
-/// A container's termination message.
+/// Reads a container's termination message.
 pub(crate) fn last_words(shared: &Shared, id: &ContainerId) -> Option<String> {
     shared
         .pod_dir(&id.pod)
@@ -308,14 +309,15 @@ pub(crate) fn last_words(shared: &Shared, id: &ContainerId) -> Option<String> {
         .termination_message(&id.container, id.instance)
 }
 
-/// On a busy machine Docker 20.10 may hear of an OOM kill after the exit. It then sends the event,
-/// but never sets the container's flag.
+/// Returns whether Docker has an OOM event for the container. On a busy machine, Docker 20.10 may
+/// learn of an OOM kill only after the exit. It then sends the event, but never sets the
+/// container's flag.
 async fn has_oom_event(docker: &Docker, id: &str) -> bool {
     let filters = HashMap::from([
         ("container".into(), vec![id.into()]),
         ("event".into(), vec!["oom".into()]),
     ]);
-    // The Engine first repeats the past events that it still has.
+    // With `since`, the Engine first replays the past events that it still has.
     let options = EventsOptions {
         since: Some("1".into()),
         until: None,
@@ -328,7 +330,8 @@ async fn has_oom_event(docker: &Docker, id: &str) -> bool {
     )
 }
 
-/// How a container ended, as Docker has it; `code` where it is gone already.
+/// Returns a container's exit status from Docker, falling back to `code` if it has already been
+/// removed.
 pub(crate) async fn exit_of(docker: &Docker, id: &str, code: Option<i32>) -> Exit {
     let exit = |code, reason: Option<&str>| Exit {
         code,

@@ -27,14 +27,14 @@ type Dial = dyn Fn(Destination) -> BoxFuture<'static, io::Result<Connection>> + 
 /// its own connection, so a Service spreads the requests over its ready pods. A request with
 /// `Version::HTTP_2` uses HTTP/2 without TLS.
 ///
-/// The client has no TLS and no timeout, follows no redirect, and never repeats a request. Any
-/// status is a response, not an error.
+/// The client does not support TLS, has no timeout, does not follow redirects, and never retries a
+/// request. Every status code is returned as a response, not as an error.
 #[derive(Clone)]
 pub struct HttpClient {
     dial: Arc<Dial>,
 }
 
-/// A client that opens its connections with `dial`.
+/// Creates a client that opens its connections with `dial`.
 pub fn http_client(
     dial: impl Fn(Destination) -> BoxFuture<'static, io::Result<Connection>> + Send + Sync + 'static,
 ) -> HttpClient {
@@ -54,7 +54,7 @@ impl HttpClient {
     ///
     /// # Errors
     ///
-    /// As [`Self::fetch`].
+    /// Fails in the same cases as [`Self::fetch`].
     pub async fn get(&self, url: &str) -> io::Result<Response<Bytes>> {
         let request = Request::get(url)
             .body(body::empty())
@@ -62,12 +62,13 @@ impl HttpClient {
         self.fetch(request).await
     }
 
-    /// Sends a request, and returns the response with its whole body. A `String` is the simplest
-    /// body of a request.
+    /// Sends a request, and returns the response with its whole body. The simplest request body is
+    /// a `String`.
     ///
     /// # Errors
     ///
-    /// As [`Self::send`], and when the body breaks off or exceeds 64 MiB.
+    /// Fails in the same cases as [`Self::send`], and if the response body is cut short or exceeds
+    /// 64 MiB.
     pub async fn fetch<B>(&self, request: Request<B>) -> io::Result<Response<Bytes>>
     where
         B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static,
@@ -79,14 +80,14 @@ impl HttpClient {
         Ok(Response::from_parts(head, body.to_bytes()))
     }
 
-    /// Sends a request, and returns the response as soon as its head has come. `hyper::upgrade::on`
-    /// takes a response of 101.
+    /// Sends a request, and returns the response as soon as its headers arrive. A 101 response can
+    /// be passed to `hyper::upgrade::on`.
     ///
     /// # Errors
     ///
-    /// `InvalidInput` for a URL without `http://` and a host. `ConnectionRefused` when nothing
-    /// listens or no pod is ready. `ConnectionAborted` when the connection broke: the server may
-    /// have acted on the request.
+    /// - `InvalidInput` if the URL lacks `http://` or a host.
+    /// - `ConnectionRefused` if nothing is listening or no pod is ready.
+    /// - `ConnectionAborted` if the connection broke. The server may have acted on the request.
     pub fn send<B>(&self, request: Request<B>) -> BoxFuture<'static, io::Result<Response<Incoming>>>
     where
         B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static,
@@ -124,7 +125,8 @@ fn exchange(
                 "\"{uri}\" is not of the form http://HOST[:PORT]/PATH"
             )));
         };
-        // `Uri` takes a port that is out of range, and then reports none.
+        // `Uri` accepts a port that is out of range and then reports no port, which would silently
+        // mean 80.
         let authority = uri.authority().map_or("", |authority| authority.as_str());
         if authority
             != uri.port().map_or_else(
@@ -154,6 +156,7 @@ fn exchange(
             tokio::spawn(connection);
             return sender.send_request(request).await.map_err(broken);
         }
+        // HTTP/1.1 carries the host in a header, and only the path and query in the request line.
         let name = HeaderValue::from_str(authority).map_err(|error| invalid(error.to_string()))?;
         request.headers_mut().entry(HOST).or_insert(name);
         let target = uri.query().map_or_else(

@@ -1,4 +1,4 @@
-//! A TCP connection in the cluster's network, as tokio reads and writes it.
+//! A TCP connection in the cluster's network, adapted to tokio's I/O traits.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -9,22 +9,22 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_util::compat::{Compat, FuturesAsyncReadCompatExt as _};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
-/// A TCP connection in the cluster's network, with tokio's `AsyncRead` and `AsyncWrite`. Within one
-/// process it uses no socket.
+/// A TCP connection in the cluster's network that implements tokio's `AsyncRead` and `AsyncWrite`.
+/// A connection within one process does not use a socket.
 ///
-/// `shutdown` closes the writing half. The connections of a function fail when its container ends,
-/// whichever task holds them.
+/// `shutdown` closes the write half. A function's connections fail when its container exits,
+/// regardless of which task holds them.
 pub struct Connection {
     stream: Compat<ByteStream>,
-    /// The end of the owner, once for each direction: two tasks may wait, and a future keeps one
-    /// waker.
+    /// Completes when the owner stops. There is one future per direction, because two tasks may be
+    /// waiting and a future stores only one waker.
     ended: [Pin<Box<WaitForCancellationFutureOwned>>; 2],
 }
 
 const READING: usize = 0;
 const WRITING: usize = 1;
 
-/// The result of a dial as a connection that fails once `ended` is cancelled.
+/// Converts the result of a dial into a connection that fails once `ended` is canceled.
 pub fn connection(
     dialed: Result<ByteStream, OpenError>,
     ended: &CancellationToken,

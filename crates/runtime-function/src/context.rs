@@ -1,4 +1,4 @@
-//! What a function has of its container and its pod.
+//! A function's view of its container and pod.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -20,20 +20,20 @@ use crate::instance::Instance;
 use crate::ports::has_ended;
 use crate::{BoxError, Connection, HttpClient, Listener, connection, http_client, lock, server};
 
-/// How long a failed connection takes. A loop of retries would otherwise never yield, so nothing
-/// could stop it or advance a paused clock.
+/// The delay before a failed connection attempt returns. Without it a retry loop would never yield,
+/// so nothing could stop it or advance a paused clock.
 const REFUSAL_WAIT: Duration = Duration::from_millis(10);
 
-/// A function's container: its arguments, environment, files, log, network and termination signal.
-/// A clone is the same container.
+/// A handle to a function's container: its arguments, environment, files, log, network and
+/// termination signal. Clones refer to the same container.
 ///
-/// `std::env`, `std::fs`, `println!` and tokio's sockets still belong to the host's process. Only
-/// these methods lead into the pod.
+/// `std::env`, `std::fs`, `println!` and tokio's sockets still act on the host process. Only the
+/// methods of this type act on the pod.
 #[derive(Clone)]
 pub struct Context(pub(crate) Arc<Instance>);
 
 impl fmt::Debug for Context {
-    /// Without the environment, which may have secrets.
+    /// Omits the environment, which may contain secrets.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Context")
             .field("pod", &self.pod_name())
@@ -43,21 +43,21 @@ impl fmt::Debug for Context {
 }
 
 impl Context {
-    /// The container's `command` and `args`. Without a `command`, the first element is the
-    /// container's name, as parsers expect.
+    /// Returns the container's `command` and `args`. If there is no `command`, the first element is
+    /// the container's name, because argument parsers expect a program name.
     pub fn args(&self) -> &[String] {
         &self.0.args
     }
 
-    /// A variable of the container's environment. The host's own variables are not among them.
+    /// Returns one of the container's environment variables. The host's variables are not visible.
     pub fn env(&self, name: &str) -> Option<&str> {
         self.envs()
             .find(|(known, _)| *known == name)
             .map(|(_, value)| value)
     }
 
-    /// The names and values of the container's environment, `HOSTNAME` and the variables of
-    /// Services included.
+    /// Iterates over the container's environment variables, including `HOSTNAME` and the variables
+    /// for Services.
     pub fn envs(&self) -> impl Iterator<Item = (&str, &str)> {
         self.0
             .env
@@ -85,7 +85,7 @@ impl Context {
         &self.0.spec.pod.node
     }
 
-    /// The pod's labels at the container's start.
+    /// The labels that the pod had when the container started.
     pub fn labels(&self) -> &BTreeMap<String, String> {
         &self.0.spec.pod.labels
     }
@@ -111,13 +111,13 @@ impl Context {
         Log(self.clone(), LogStream::Stderr)
     }
 
-    /// Reads a whole file of a volume, or of the container's private root. A relative path starts
-    /// at `workingDir`.
+    /// Reads a whole file from a volume or from the container's private root. A relative path is
+    /// resolved against `workingDir`.
     ///
     /// # Errors
     ///
-    /// When the path is no regular file, leaves its volume through a link, or is protected. The
-    /// error names the path.
+    /// Fails if the path is not a regular file, escapes its volume through a link, or is protected.
+    /// The error includes the path.
     pub async fn read(&self, path: &str) -> io::Result<Vec<u8>> {
         self.with_file(path, |mounts, path| {
             let mut bytes = Vec::new();
@@ -134,18 +134,19 @@ impl Context {
     ///
     /// # Errors
     ///
-    /// As [`Self::read`], and when the file is not UTF-8.
+    /// Fails in the same cases as [`Self::read`], and if the file is not valid UTF-8.
     pub async fn read_to_string(&self, path: &str) -> io::Result<String> {
         let invalid =
             |error| io::Error::new(io::ErrorKind::InvalidData, format!("{path}: {error}"));
         String::from_utf8(self.read(path).await?).map_err(invalid)
     }
 
-    /// Creates a file in an existing folder, or replaces its contents.
+    /// Creates a file in an existing directory, or replaces the file's contents.
     ///
     /// # Errors
     ///
-    /// As [`Self::read`], and with `ReadOnlyFilesystem` for a read-only mount or root.
+    /// Fails in the same cases as [`Self::read`], and with `ReadOnlyFilesystem` if the mount or
+    /// root is read-only.
     pub async fn write(&self, path: &str, contents: impl Into<Vec<u8>>) -> io::Result<()> {
         let contents = contents.into();
         self.with_file(path, move |mounts, path| {
@@ -157,16 +158,16 @@ impl Context {
         .await
     }
 
-    /// The place of a container's path on this machine, for `std::fs` and for libraries that take a
-    /// path.
+    /// Translates a path in the container to a path on the host, for `std::fs` and for libraries
+    /// that take a path.
     ///
-    /// The place is valid while the container runs. Calls on it bypass `readOnly` and the protected
-    /// paths, so do not walk a `hostPath`.
+    /// The result is valid while the container runs. Access through it bypasses `readOnly` and the
+    /// protected paths, so do not use it to walk a `hostPath` volume.
     ///
     /// # Errors
     ///
-    /// When the path's folder is missing, or the path leaves its volume or is protected at this
-    /// moment.
+    /// Fails if the parent directory is missing, or if the path currently escapes its volume or is
+    /// protected.
     pub fn host_path(&self, path: &str) -> io::Result<PathBuf> {
         self.0
             .files
@@ -211,7 +212,7 @@ impl Context {
     ///
     /// # Errors
     ///
-    /// `AddrInUse` when a container of the pod has the port.
+    /// Returns `AddrInUse` if a container of this pod is already listening on the port.
     pub fn listen(&self, port: u16) -> io::Result<Listener> {
         let Instance {
             ports,
@@ -221,6 +222,7 @@ impl Context {
             ..
         } = &*self.0;
         let listener = ports.listen(&spec.id, ended, port)?;
+        // Only a declared `containerPort` counts toward readiness.
         if spec.ports.contains(&port) {
             around.host.event(RuntimeEvent::Listening {
                 id: spec.id.clone(),
@@ -232,13 +234,14 @@ impl Context {
     /// Serves a tower service, such as an axum router, on a port of the pod: HTTP/1.1 with
     /// upgrades, and HTTP/2 without TLS.
     ///
-    /// At the termination signal it closes the port, finishes the open requests and returns. A
-    /// request's extensions have this context and axum's `ConnectInfo<SocketAddr>`. An error or a
-    /// panic of the service is a 500, and a line in the log.
+    /// On the termination signal, this closes the port, finishes the requests in flight and
+    /// returns. Each request's extensions contain this context and axum's
+    /// `ConnectInfo<SocketAddr>`. If the service fails or panics, the client gets a 500 and the
+    /// error is logged.
     ///
     /// # Errors
     ///
-    /// As [`Self::listen`].
+    /// Fails in the same cases as [`Self::listen`].
     pub async fn serve<S, B>(&self, port: u16, service: S) -> io::Result<()>
     where
         S: tower::Service<
@@ -250,19 +253,19 @@ impl Context {
         S: Clone + Send + 'static,
         B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static,
     {
-        // The signal is handled before the first client can connect.
+        // Register for the termination signal before the first client can connect.
         self.0.termination();
         server::serve(self.clone(), self.listen(port)?, server::boxed(service)).await;
         Ok(())
     }
 
-    /// Opens a TCP connection as the pod, to a Service, a pod, `localhost` or a host outside.
+    /// Opens a TCP connection from the pod to a Service, a pod, `localhost` or an external host.
     /// NetworkPolicies apply.
     ///
     /// # Errors
     ///
-    /// When nothing has the name, a policy forbids the connection, or the other end refuses it
-    /// (`ConnectionRefused`).
+    /// Fails if the name does not resolve, a policy forbids the connection, or the other end
+    /// refuses it (`ConnectionRefused`).
     pub async fn connect(&self, host: &str, port: u16) -> io::Result<Connection> {
         let Instance {
             around,
@@ -304,19 +307,19 @@ impl Context {
 
     /// Completes when the node asks the container to stop: the counterpart of SIGTERM.
     ///
-    /// From this call on, the function has the pod's grace period to return. Then the node drops
-    /// it, with exit code 137. A function that never asked for the signal ends at once, with 143.
+    /// Once it has called this method, the function gets the pod's grace period to return after the
+    /// signal. The node then drops it, with exit code 137. A function that never calls this method
+    /// is terminated immediately, with exit code 143.
     pub fn termination(&self) -> impl Future<Output = ()> + Send + use<> {
         let asked = self.0.termination().clone();
         let ended = self.0.ended.clone();
-        // A task outside the container would otherwise wait for ever.
+        // Also complete when the container exits, or a task outside it would wait forever.
         ended
             .run_until_cancelled_owned(asked.cancelled_owned())
             .map(drop)
     }
 
-    /// Reports whether the container is ready, in addition to its probes. Before any report it
-    /// counts as ready.
+    /// Reports whether the container is ready, in addition to its probes. The default is `true`.
     pub fn set_ready(&self, ready: bool) {
         let mut said = lock(&self.0.is_ready);
         if std::mem::replace(&mut *said, ready) != ready {
@@ -327,19 +330,19 @@ impl Context {
         }
     }
 
-    /// Runs a task as a part of the container. The container's end drops it, and its panic crashes
-    /// the container.
+    /// Spawns a task as part of the container. The task is dropped when the container exits, and a
+    /// panic in the task crashes the container.
     ///
-    /// A task of `tokio::spawn` would outlive the container.
+    /// Prefer this to `tokio::spawn`, whose tasks outlive the container.
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.0.spawn(Box::pin(task));
     }
 
-    /// Answers `kubectl exec`, and probes and hooks of the kind `exec`. Without a handler they
-    /// fail. A later call replaces the handler.
+    /// Sets the handler for `kubectl exec` and for `exec` probes and hooks, all of which fail
+    /// without one. A later call replaces the handler.
     ///
-    /// The handler gets the command and its arguments. `Ok` is the output with exit code 0, and
-    /// `Err` the error output with 1.
+    /// The handler receives the command and its arguments. `Ok` becomes standard output with exit
+    /// code 0, and `Err` becomes standard error with exit code 1.
     pub fn on_exec<F, E>(&self, handler: impl Fn(Vec<String>) -> F + Send + Sync + 'static)
     where
         F: Future<Output = Result<String, E>> + Send + 'static,
@@ -351,6 +354,8 @@ impl Context {
             Box::pin(async move { text(running.await) })
         })));
         let mut current = lock(&self.0.exec);
+        // A handler stored after the exit would never be removed, and could keep the instance alive
+        // through a context that it owns.
         if !self.0.ended.is_cancelled() {
             std::mem::swap(&mut *current, &mut handler);
         }
@@ -361,8 +366,8 @@ fn named(path: &str, error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("{path}: {error}"))
 }
 
-/// An output of a container, for `writeln!` and for a logging library. A write never waits for a
-/// reader, and never fails.
+/// A container's standard output or standard error, for use with `writeln!` or a logging library.
+/// Writes never wait for a reader, and never fail.
 #[derive(Clone, Debug)]
 pub struct Log(Context, LogStream);
 

@@ -1,5 +1,4 @@
-//! Commands in a container: `kubectl exec`, and probes and hooks of the kind `exec`. The function's
-//! own handler answers them.
+//! Runs `kubectl exec` commands and `exec` probes and hooks through the function's own handler.
 
 use std::fmt;
 use std::sync::Arc;
@@ -11,15 +10,14 @@ use futures_util::{FutureExt as _, stream};
 use tokio_util::compat::TokioAsyncReadCompatExt as _;
 use tokio_util::io::StreamReader;
 
-/// The output of a command that succeeded, or of one that failed.
+/// A command's output: `Ok` if it succeeded, and `Err` if it failed.
 pub(crate) type Answer = Result<String, String>;
-/// A command that runs.
 pub(crate) type Running = BoxFuture<'static, Answer>;
 
-/// The most of a probe's output that is told, as the kubelet has it.
+/// The maximum number of bytes of probe output to report. The kubelet has the same limit.
 const PROBE_OUTPUT_MAX: usize = 10 << 10;
 
-/// A function's handler of commands.
+/// The handler that a function registered for exec commands.
 #[derive(Clone)]
 pub(crate) struct ExecHandler(pub(crate) Arc<dyn Fn(Vec<String>) -> Running + Send + Sync>);
 
@@ -29,7 +27,7 @@ impl fmt::Debug for ExecHandler {
     }
 }
 
-/// The result of a command as a probe's.
+/// Runs a command as a probe.
 pub(crate) async fn probe(command: Result<Running, OpenError>, timeout: Duration) -> ProbeResult {
     let command = match command {
         Ok(command) => command,
@@ -47,13 +45,14 @@ pub(crate) async fn probe(command: Result<Running, OpenError>, timeout: Duration
     }
 }
 
-/// A session whose output comes whole, when the command has ended.
+/// Creates a session that delivers all output at once, when the command exits.
 pub(crate) fn session(command: Running, spec: &SessionSpec) -> Session {
     let command = command.shared();
     let has_stderr = spec.stderr;
     let output = |is_stderr: bool| {
         let text = command.clone().map(move |answer| match answer {
             Ok(text) if !is_stderr => text,
+            // The error goes to stdout if the session has no stderr.
             Err(text) if is_stderr == has_stderr => format!("{}\n", text.trim_end()),
             _ => String::new(),
         });

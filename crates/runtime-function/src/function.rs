@@ -7,12 +7,12 @@ use futures_util::future::BoxFuture;
 
 use crate::Context;
 
-/// The result of a function, as the end of its container.
+/// Converts a function's return value into its container's exit code.
 ///
-/// `()` is 0, and an `i32` is itself. An `Err` is 1, and its text goes to the log and into the
-/// termination message.
+/// `()` gives 0, and an `i32` is used as is. An `Err` gives 1, and its message goes to the log and
+/// the termination message.
 pub trait IntoExitCode {
-    /// The exit code, or the text of a failure.
+    /// Returns the exit code, or the error message if the function failed.
     fn into_exit_code(self) -> Result<i32, String>;
 }
 
@@ -30,23 +30,24 @@ impl IntoExitCode for i32 {
 
 impl<T: IntoExitCode, E: fmt::Display> IntoExitCode for Result<T, E> {
     fn into_exit_code(self) -> Result<i32, String> {
-        // The alternate form has the causes of an `anyhow::Error`.
+        // The alternate format includes the causes of an `anyhow::Error`.
         self.map_err(|error| format!("{error:#}"))?.into_exit_code()
     }
 }
 
 type Run = dyn Fn(Context) -> BoxFuture<'static, Result<i32, String>> + Send + Sync;
 
-/// The program of an image.
+/// An async function that is registered as an image.
 #[derive(Clone)]
 pub struct Function {
     pub(crate) run: Arc<Run>,
-    /// The bytes of its future, which is the only memory that the runtime can attribute to it.
+    /// The size of the function's future in bytes. This is the only memory that the runtime can
+    /// attribute to it.
     pub(crate) size: u64,
 }
 
 impl Function {
-    /// Each start of a container calls `function` once.
+    /// Wraps `function`, which is called once each time a container starts.
     pub fn new<F>(function: impl Fn(Context) -> F + Send + Sync + 'static) -> Self
     where
         F: Future<Output: IntoExitCode> + Send + 'static,

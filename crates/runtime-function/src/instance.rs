@@ -1,4 +1,4 @@
-//! One instance of a container: its tasks, its signals and its end.
+//! One run of a container: its tasks, signals and exit.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -22,7 +22,7 @@ use crate::ports::Ports;
 
 /// The exit code of a Rust program that panics.
 const PANICKED: i32 = 101;
-/// How long the end of a container waits for a task that blocks its thread.
+/// How long an exiting container waits for a task that is blocking its thread.
 const BLOCKED_WAIT: Duration = Duration::from_secs(1);
 
 /// The parts that all containers of a runtime share.
@@ -30,11 +30,11 @@ const BLOCKED_WAIT: Duration = Duration::from_secs(1);
 pub(crate) struct Surroundings {
     pub(crate) host: Arc<dyn RuntimeHost>,
     pub(crate) threads: Handle,
-    /// Under virtual time no figure may depend on the machine.
+    /// False under virtual time, where no measurement may depend on the machine.
     pub(crate) measures_cpu: bool,
 }
 
-/// A container from its creation on.
+/// A container that has been created, whether or not it has started.
 #[derive(Debug)]
 pub(crate) struct Instance {
     pub(crate) around: Surroundings,
@@ -45,11 +45,11 @@ pub(crate) struct Instance {
     pub(crate) env: Vec<(String, String)>,
     pub(crate) files: Prepared,
     pub(crate) exec: Mutex<Option<ExecHandler>>,
-    /// Its last report of readiness.
+    /// The readiness that the function last reported.
     pub(crate) is_ready: Mutex<bool>,
-    /// Cancelled when it has ended, which drops its tasks and breaks its connections.
+    /// Canceled when the container exits, which drops its tasks and breaks its connections.
     pub(crate) ended: CancellationToken,
-    /// Cancelled when the agent has heard of the end.
+    /// Canceled once the exit has been reported to the agent.
     reported: CancellationToken,
     termination: CancellationToken,
     handles_termination: AtomicBool,
@@ -90,8 +90,8 @@ impl Instance {
         }
     }
 
-    /// Runs the function, whose future has `size` bytes, and reports the start and the end.
-    /// `false`: it was started before.
+    /// Runs the function, whose future takes `size` bytes, and reports its start and exit. Returns
+    /// `false` if it was already started.
     pub(crate) fn start(
         self: &Arc<Self>,
         main: BoxFuture<'static, Result<i32, String>>,
@@ -123,7 +123,8 @@ impl Instance {
     async fn report_end(self: Arc<Self>) {
         self.ended.cancelled().await;
         self.tasks.close();
-        // The next instance must not run beside the destructors of this one.
+        // Wait for this instance's destructors, so that the next instance does not overlap with
+        // them.
         if tokio::time::timeout(BLOCKED_WAIT, self.tasks.wait())
             .await
             .is_err()
@@ -143,6 +144,7 @@ impl Instance {
         let Some(exit) = self.exit.get().cloned() else {
             return;
         };
+        // The termination message file takes precedence over the error or panic message.
         let exit = Exit {
             message: message.or(exit.message),
             ..exit
@@ -153,10 +155,11 @@ impl Instance {
         });
     }
 
-    /// Runs a task until the container ends. Its panic ends the container.
+    /// Runs a task until the container exits. A panic in the task terminates the container.
     pub(crate) fn spawn(self: &Arc<Self>, mut task: BoxFuture<'static, ()>) {
         let this = Arc::clone(self);
         let run = async move {
+            // Approximate CPU time by the wall-clock time spent in `poll`.
             let measured = poll_fn(|cx| {
                 let began = this.around.measures_cpu.then(Instant::now);
                 let polled = task.as_mut().poll(cx);
@@ -166,6 +169,7 @@ impl Instance {
                 );
                 polled
             });
+            // `biased` ensures that a task is not polled again after the container has exited.
             let panicked = tokio::select! {
                 biased;
                 () = this.ended.cancelled() => None,
@@ -187,18 +191,21 @@ impl Instance {
         });
     }
 
-    /// Ends it now. The first exit counts.
+    /// Terminates the container immediately. If called more than once, the first exit wins.
     pub(crate) fn end(&self, exit: Exit) {
         let _ = self.exit.set(exit);
         self.ended.cancel();
         self.ports.close(&self.spec.id);
-        // The handler may own a context, which owns this instance.
+        // Break a reference cycle: the handler may own a context, which owns this instance.
         let handler = lock(&self.exec).take();
         drop(handler);
     }
 
-    /// Answers the agent's request to stop (`Exit::TERMINATED`) or to kill (`Exit::KILLED`).
+    /// Handles the agent's request to stop (`Exit::TERMINATED`) or kill (`Exit::KILLED`) the
+    /// container.
     pub(crate) fn signal(&self, code: i32) {
+        // A container that never started has no task to report its exit, so it is reported below.
+        // Setting the flag also prevents a later start.
         if !self.is_started.swap(true, Ordering::Relaxed) {
             self.end(Exit::of(code));
             self.reported.cancel();
@@ -212,13 +219,14 @@ impl Instance {
         }
     }
 
-    /// The request to stop. From this call on, the request no longer ends the container.
+    /// Returns the token for the termination signal. After this call, the signal no longer
+    /// terminates the container by itself.
     pub(crate) fn termination(&self) -> &CancellationToken {
         self.handles_termination.store(true, Ordering::Relaxed);
         &self.termination
     }
 
-    /// Kills it, and waits until the agent has heard of that.
+    /// Kills the container, and waits until the exit has been reported to the agent.
     pub(crate) async fn remove(&self) {
         self.end(Exit::of(Exit::KILLED));
         if self.is_started.load(Ordering::Relaxed) {
@@ -240,15 +248,15 @@ impl Instance {
         }
     }
 
-    /// Writes to the log, until the end is reported. A task outside the container may keep a
-    /// context for longer.
+    /// Writes to the log, unless the exit has already been reported. A task outside the container
+    /// may hold a context beyond that point.
     pub(crate) fn log(&self, stream: LogStream, bytes: &[u8]) {
         if !self.reported.is_cancelled() {
             self.around.host.log(&self.spec.id, stream, bytes);
         }
     }
 
-    /// Writes a line of the runtime's own.
+    /// Logs a message from the runtime to the container's standard error.
     pub(crate) fn say(&self, line: &str) {
         self.log(
             LogStream::Stderr,
@@ -257,7 +265,7 @@ impl Instance {
     }
 }
 
-/// Runs a future; `Err` has the text of the panic that ended it.
+/// Runs a future, and returns the panic message as `Err` if it panics.
 pub(crate) async fn caught<T>(future: impl Future<Output = T>) -> Result<T, String> {
     let mut future = pin!(future);
     poll_fn(

@@ -4,8 +4,8 @@
 //! trusted code: nothing isolates it, and no limit stops it. Its [`Context`] gives it the pod's
 //! environment, volumes, log and network.
 //!
-//! The runtime decides nothing. Restarts, back-off and grace periods are the agent's. The crate
-//! also has the [`HttpClient`] and the [`Connection`] that functions share with their host.
+//! The runtime contains no policy: the agent handles restarts, back-off and grace periods. This
+//! crate also provides [`HttpClient`] and [`Connection`], which both functions and their host use.
 
 mod client;
 mod connection;
@@ -24,11 +24,11 @@ pub use function::{Function, IntoExitCode};
 pub use ports::Listener;
 pub use runtime::{FunctionOptions, FunctionRuntime};
 
-/// Any error, as tower and hyper pass it.
+/// A type-erased error, as used by tower and hyper.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-/// The state behind these locks is whole after every statement, so a panic elsewhere does not spoil
-/// it.
+/// Locks a mutex and ignores poisoning. The guarded state is consistent after every statement, so a
+/// panic elsewhere cannot corrupt it.
 fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex
         .lock()

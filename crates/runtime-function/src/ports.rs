@@ -1,5 +1,5 @@
-//! The TCP ports of a pod of functions. Its containers share them, and each is open at the pod's
-//! address and its loopback.
+//! The TCP ports of a function pod. Its containers share the ports, and each port is open on both
+//! the pod's address and its loopback address.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -15,11 +15,11 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{Connection, lock};
 
-/// The most connections that wait to be accepted at a port.
+/// The maximum number of connections waiting to be accepted on one port.
 const BACKLOG_MAX: usize = 128;
 /// How long a connection waits for room in the backlog. A refused client tries the next endpoint.
 const BACKLOG_WAIT: Duration = Duration::from_secs(1);
-/// The bytes in flight each way before the writer waits.
+/// The number of bytes buffered in each direction before the writer blocks.
 const BUFFER: usize = 64 << 10;
 
 /// The server's end of a connection, and the client's address.
@@ -41,7 +41,7 @@ impl Ports {
         }
     }
 
-    /// Opens a port for a container; 0 is any free one.
+    /// Opens a port for a container. Port 0 picks any free port.
     pub(crate) fn listen(
         &self,
         owner: &ContainerId,
@@ -49,7 +49,8 @@ impl Ports {
         port: u16,
     ) -> io::Result<Listener> {
         let mut open = lock(&self.open);
-        // Under the lock, so that no port opens after the container's ports were closed.
+        // Check while holding the lock, so that no port can open after `close` has run for this
+        // container.
         if ended.is_cancelled() {
             return Err(has_ended());
         }
@@ -75,7 +76,7 @@ impl Ports {
         })
     }
 
-    /// Closes the ports of a container that has ended.
+    /// Closes the ports of a container that has exited.
     pub(crate) fn close(&self, container: &ContainerId) {
         lock(&self.open).retain(|_, (owner, _)| owner != container);
     }
@@ -105,8 +106,8 @@ pub(crate) fn has_ended() -> io::Error {
     io::Error::new(io::ErrorKind::NotConnected, "the container has ended")
 }
 
-/// A TCP port of a pod. It closes when it is dropped, or when its container ends. `axum::serve`
-/// takes it like a `TcpListener`.
+/// A listening TCP port of a pod. It closes when it is dropped or when its container exits. It can
+/// be passed to `axum::serve` in place of a `TcpListener`.
 #[derive(Debug)]
 pub struct Listener {
     at: SocketAddr,
@@ -115,12 +116,12 @@ pub struct Listener {
 }
 
 impl Listener {
-    /// Waits for the next connection, and returns it with the client's address. A cancelled call
-    /// loses no connection.
+    /// Waits for the next connection, and returns it with the client's address. This method is
+    /// cancel safe.
     ///
     /// # Errors
     ///
-    /// When the container has ended.
+    /// Fails if the container has exited.
     pub async fn accept(&mut self) -> io::Result<(Connection, SocketAddr)> {
         let (stream, from) = self.backlog.recv().await.ok_or_else(has_ended)?;
         Ok((Connection::new(stream, &self.ended), from))
@@ -131,7 +132,7 @@ impl Listener {
         self.at
     }
 
-    /// Refuses new clients. `accept` still returns those that wait, and then fails.
+    /// Refuses new clients. `accept` still returns the connections in the backlog, and then fails.
     pub(crate) fn close(&mut self) {
         self.backlog.close();
     }
@@ -144,7 +145,7 @@ impl axum::serve::Listener for Listener {
     async fn accept(&mut self) -> (Connection, SocketAddr) {
         match Self::accept(self).await {
             Ok(accepted) => accepted,
-            // axum's trait has no error.
+            // axum's trait cannot return an error, so wait forever instead.
             Err(_) => std::future::pending().await,
         }
     }

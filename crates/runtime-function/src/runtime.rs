@@ -1,4 +1,4 @@
-//! The runtime: it carries out the commands about pods of functions, and passes all others to the
+//! The runtime itself. It executes the commands for function pods, and forwards all others to the
 //! node's other runtime.
 
 use std::collections::BTreeMap;
@@ -28,7 +28,7 @@ use crate::instance::{Instance, Surroundings, caught};
 use crate::ports::Ports;
 use crate::{Context, Function, exec, lock};
 
-/// Why a pod cannot have this container.
+/// The error message for a pod that mixes functions with other images.
 const MIXED: &str =
     "a pod cannot mix the host's functions with WebAssembly or containers: use two pods";
 
@@ -37,25 +37,26 @@ const MIXED: &str =
 pub struct FunctionOptions {
     /// The functions, by their canonical image names.
     pub functions: BTreeMap<String, Function>,
-    /// The folder of the pods' folders. `None`: a temporary one, which goes with the runtime.
+    /// The parent of the pods' directories. If `None`, the runtime creates a temporary directory
+    /// and deletes it when dropped.
     pub pods_dir: Option<PathBuf>,
-    /// Whether usage has the processor time of functions. Under virtual time it must not depend on
-    /// the machine.
+    /// Whether usage includes the CPU time of functions. Turn this off under virtual time, where
+    /// usage must not depend on the machine.
     pub measures_cpu: bool,
     /// The runtime of all other pods. It also answers `Stats`, to which the host adds
     /// [`FunctionRuntime::usage`].
     pub other: Option<Arc<dyn Runtime>>,
 }
 
-/// The runtime of the host's functions.
+/// Runs the host's functions as containers.
 #[derive(Debug)]
 pub struct FunctionRuntime {
     functions: BTreeMap<String, Function>,
     other: Option<Arc<dyn Runtime>>,
     around: Surroundings,
     pods: Mutex<BTreeMap<Uid, Arc<Pod>>>,
-    /// The commands that are carried out in order. The agent bounds the queue, because it waits for
-    /// answers before it asks again.
+    /// Commands, which are executed in order. The channel can be unbounded because the agent waits
+    /// for replies before it sends more.
     queue: mpsc::UnboundedSender<RuntimeCommand>,
     pods_dir: PathBuf,
     _temporary: Option<tempfile::TempDir>,
@@ -80,7 +81,7 @@ impl FunctionRuntime {
     ///
     /// # Errors
     ///
-    /// When no temporary folder can be made.
+    /// Fails if the temporary directory cannot be created.
     pub fn new(options: FunctionOptions, host: Arc<dyn RuntimeHost>) -> io::Result<Arc<Self>> {
         let FunctionOptions {
             functions,
@@ -114,12 +115,12 @@ impl FunctionRuntime {
         Ok(runtime)
     }
 
-    /// The folder of the pods' folders.
+    /// The parent of the pods' directories.
     pub fn pods_dir(&self) -> &Path {
         &self.pods_dir
     }
 
-    /// The usage of the running functions, as [`RuntimeEvent::Stats`] has it.
+    /// Returns the usage of the running functions, in the format of [`RuntimeEvent::Stats`].
     pub fn usage(&self) -> impl Iterator<Item = (String, Usage)> + use<> {
         let running = self
             .instances()
@@ -148,14 +149,14 @@ impl FunctionRuntime {
             .get_key_value(&canonical_image_name(image).ok()?)
     }
 
-    /// The other runtime, unless the pod is one of functions.
+    /// Returns the other runtime, unless `pod` is a function pod.
     fn other_of(&self, pod: &Uid) -> Option<&Arc<dyn Runtime>> {
         self.other
             .as_ref()
             .filter(|_| !lock(&self.pods).contains_key(pod))
     }
 
-    /// The other runtime, if the command is for it.
+    /// Returns the other runtime, if it should handle this command.
     fn other_for(&self, command: &RuntimeCommand) -> Option<&Arc<dyn Runtime>> {
         let other = self.other.as_ref();
         match command {
@@ -179,7 +180,7 @@ impl FunctionRuntime {
         self.around.host.event(event);
     }
 
-    /// Answers from another thread, because the work reads whole folders.
+    /// Runs a measurement on a blocking thread, because it walks whole directories.
     fn measure(&self, work: impl FnOnce() -> RuntimeEvent + Send + 'static) {
         let host = Arc::clone(&self.around.host);
         self.around
@@ -236,6 +237,7 @@ impl FunctionRuntime {
             ) => {
                 let probing = self.probe(&container, action, Duration::from_millis(timeout_millis));
                 let host = Arc::clone(&self.around.host);
+                // Probe in a separate task, so that a slow probe does not hold up the queue.
                 return drop(tokio::spawn(async move {
                     host.event(RuntimeEvent::Probed {
                         id,
@@ -257,6 +259,7 @@ impl FunctionRuntime {
             (RuntimeCommand::RemoveSandbox(uid), pod) => {
                 let instances = pod.map(|pod| pod.instances()).unwrap_or_default();
                 let dir = self.dir(&uid);
+                // Stop the containers before deleting the files that they use.
                 join_all(instances.iter().map(|instance| instance.remove())).await;
                 if let Err(error) =
                     blocking(|| dir?.remove().map_err(|error| error.to_string())).await
@@ -298,6 +301,7 @@ impl FunctionRuntime {
                 }
             }
             (RuntimeCommand::StartContainer(id), Some(_)) => match self.start(&id) {
+                // The instance has already reported its own start.
                 Ok(()) => return,
                 Err(why) => RuntimeEvent::ContainerStarted {
                     id,
@@ -333,7 +337,7 @@ impl FunctionRuntime {
         self.tell(event);
     }
 
-    /// Looks an image up for a pod whose runtime may be decided already.
+    /// Looks up an image for a pod, whose runtime may already have been chosen.
     fn image(&self, image: &str, runtime: Option<RuntimeKind>) -> Result<ImageInfo, ImageError> {
         canonical_image_name(image).map_err(|why| ImageError::InvalidName(why.to_owned()))?;
         match (self.function(image), runtime) {
@@ -458,8 +462,8 @@ impl FunctionRuntime {
     }
 }
 
-/// Gives a command to the function's handler, in a task of the container. Dropping the result drops
-/// the command.
+/// Runs a command through the function's handler, in a task of the container. Dropping the returned
+/// future cancels the command.
 fn run_command(instance: &Arc<Instance>, command: Vec<String>) -> Result<exec::Running, OpenError> {
     let missing = || {
         OpenError::other(
@@ -469,6 +473,7 @@ fn run_command(instance: &Arc<Instance>, command: Vec<String>) -> Result<exec::R
     let handler = lock(&instance.exec).clone().ok_or_else(missing)?;
     let (mut sender, answer) = oneshot::channel();
     instance.spawn(Box::pin(async move {
+        // A panic in the handler fails only this command, not the container.
         tokio::select! {
             biased;
             () = sender.closed() => {}
@@ -484,7 +489,7 @@ fn run_command(instance: &Arc<Instance>, command: Vec<String>) -> Result<exec::R
     }))
 }
 
-/// Carries out the commands until the runtime is dropped.
+/// Executes queued commands until the runtime is dropped.
 async fn work(
     runtime: Weak<FunctionRuntime>,
     mut commands: mpsc::UnboundedReceiver<RuntimeCommand>,
@@ -494,7 +499,7 @@ async fn work(
     }
 }
 
-/// The pod whose runtime gets a command. `None`: the command is about the node.
+/// Returns the pod whose runtime should handle a command, or `None` for a node-level command.
 fn pod_of(command: &RuntimeCommand) -> Option<&Uid> {
     match command {
         RuntimeCommand::CreateSandbox(Sandbox { pod, .. })
@@ -521,7 +526,7 @@ fn not_there(id: &ContainerId) -> String {
     format!("container {id} is not there")
 }
 
-/// Works on files in another thread. tokio's paused clock stands still meanwhile.
+/// Runs file operations on a blocking thread. tokio's paused clock does not advance meanwhile.
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, String> + Send + 'static,
 ) -> Result<T, String> {
@@ -532,7 +537,8 @@ async fn blocking<T: Send + 'static>(
 
 impl Runtime for FunctionRuntime {
     fn command(&self, command: RuntimeCommand) {
-        // The next command about this pod must find it, even while this one waits in the queue.
+        // Register the pod now, so that the next command for it is routed here even while this one
+        // is still queued.
         if let RuntimeCommand::CreateSandbox(
             sandbox @ Sandbox {
                 runtime: RuntimeKind::Function,
@@ -596,7 +602,7 @@ impl Runtime for FunctionRuntime {
     fn shutdown(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {
             let instances = self.instances();
-            // No queued command finds a pod from now on, so nothing starts.
+            // Once the map is empty, no queued command can find its pod, so nothing else starts.
             lock(&self.pods).clear();
             join_all(instances.iter().map(|instance| instance.remove())).await;
             if let Some(other) = &self.other {

@@ -25,15 +25,15 @@ use tower::util::BoxCloneService;
 use crate::instance::caught;
 use crate::{BoxError, Connection, Context, Listener};
 
-/// The most connections of one port at a time. Further ones wait in the backlog.
+/// The maximum number of concurrent connections per port. Further connections wait in the backlog.
 const CONNECTIONS_MAX: u32 = 1_024;
-/// The longest wait for a request's head, including idle time.
+/// The maximum time to wait for a request's headers, including idle time.
 const HEAD_MAX: Duration = Duration::from_secs(75);
-/// How long a new connection may take to send its first request after the termination signal. Its
-/// client would not try again.
+/// How long a new connection may take to send its first request after the termination signal.
+/// Closing it at once would fail a client that does not retry.
 const FIRST_REQUEST_WAIT: Duration = Duration::from_secs(5);
 
-/// A service without its type, so that each host compiles the server once.
+/// A type-erased service, so that the server is compiled once rather than once per service type.
 type Boxed = BoxCloneService<Request<Incoming>, Response<Body>, BoxError>;
 
 pub(crate) fn boxed<S, B>(service: S) -> Boxed
@@ -65,6 +65,7 @@ pub(crate) fn serve(
         let mut is_open = true;
         let clients = Arc::new(Clients::default());
         loop {
+            // Take a permit before accepting, so that excess connections stay in the backlog.
             let next = async {
                 (
                     Arc::clone(&permits).acquire_owned().await,
@@ -91,16 +92,18 @@ pub(crate) fn serve(
                 }
                 Some((_, Err(_))) => break,
                 None => {
+                    // Keep looping, so that connections already in the backlog are still served.
                     listener.close();
                     is_open = false;
                 }
             }
         }
+        // Each connection holds a permit, so this waits for all of them to close.
         drop(permits.acquire_many(CONNECTIONS_MAX).await);
     })
 }
 
-/// Runs the streams of HTTP/2 as tasks of the container.
+/// Runs HTTP/2 streams as tasks of the container.
 #[derive(Clone)]
 struct Tasks(Context);
 
@@ -132,6 +135,8 @@ async fn serve_connection(
     });
     let mut connection =
         pin!(builder.serve_connection_with_upgrades(TokioIo::new(connection), service));
+    // A connection that has sent a request is shut down at the termination signal. One that has not
+    // gets `FIRST_REQUEST_WAIT` more, and at most `HEAD_MAX` in total.
     let is_due = async {
         let is_late = async {
             termination.cancelled().await;
@@ -150,7 +155,7 @@ async fn serve_connection(
         () = is_due => {}
     }
     connection.as_mut().graceful_shutdown();
-    // An error here is the client's.
+    // An error here comes from the client, so there is nothing to report.
     let _ = connection.await;
 }
 
@@ -168,6 +173,7 @@ fn respond(
             Ok(Err(error)) => format!("failed: {error}"),
             Err(text) => format!("panicked: {text}"),
         };
+        // The details go to the log only, not to the client.
         context.0.say(&format!("{method} {} {why}", uri.path()));
         let mut response = Response::new(Body::from("the service failed, and its log says why\n"));
         *response.status_mut() = StatusCode::INTERNAL_SERVER_ERROR;

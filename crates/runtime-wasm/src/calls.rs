@@ -1,9 +1,9 @@
-//! Calls of a component's exports: their errors, their values, and how they cross members.
+//! Calls to a component's exports: their errors, their values, and how they travel between members.
 //! `library.rs` runs them.
 //!
-//! A typed call is a closure over a store and an instance. On the pod's own member the closure gets
-//! the pod's instance. On another member it gets an instance of a stub component, whose functions
-//! send their arguments to the pod as a dynamic call.
+//! A typed call is a closure that takes a store and an instance. On the pod's own member, the
+//! closure gets the pod's instance. On any other member it gets an instance of a stub component,
+//! whose functions send their arguments to the pod as a dynamic call.
 
 pub(crate) mod callee;
 pub(crate) mod error;

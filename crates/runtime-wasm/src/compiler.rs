@@ -1,14 +1,17 @@
-//! Compiles each image once, so that a pod starts soon and then runs fast.
+//! Compiles each image once, so that a pod starts quickly and then runs fast.
 //!
-//! The cost of an image is the size of its functions. Small and large images have separate queues,
-//! and each queue takes the cheapest first. Cranelift compiles a small image directly. Winch
-//! compiles a large one first, and Cranelift follows at a low priority. New instances then take the
-//! optimised code; a running instance keeps the code that it started with. Under virtual time Winch
-//! compiles every image that it can, and its code stays. Otherwise a state folder keeps only
-//! optimised code. A cache keeps quick code too, because a short test ends before Cranelift does.
+//! An image's cost is the size of its functions. Small and large images have separate queues, and
+//! each queue takes the cheapest image first. Cranelift compiles a small image directly. A large
+//! image is first compiled by Winch ("quick code"), and then by Cranelift at a low priority. New
+//! instances switch to the optimized code, while a running instance keeps the code that it started
+//! with. Under virtual time, Winch compiles every image that it can, and its code is never
+//! replaced.
 //!
-//! Each step starts only when the machine has the memory that it is estimated to need. Where only
-//! Winch fits, the quick code stays.
+//! Outside virtual time, a state directory stores only optimized code. A cache stores quick code
+//! too, because a short test finishes before Cranelift does.
+//!
+//! A step starts only when the machine has the memory that it is estimated to need. If there is
+//! only enough for Winch, the quick code stays in use.
 
 pub(crate) mod binary;
 mod cache;
@@ -45,34 +48,34 @@ use crate::wasi::interface::Interfaces;
 use crate::wasi::offers;
 use crate::wasi::offers::Calls;
 
-/// The compiler keeps this many programs in memory beside the running ones. Each is about the size
-/// of its code.
+/// The maximum number of programs cached in memory, in addition to the running ones. Each takes
+/// about the size of its code.
 const KEPT_MAX: usize = 64;
-/// The bytes of functions from which an image is large. Cranelift takes about a second of processor
-/// time for them.
+/// The code size, in bytes, at which an image counts as large. Cranelift needs about a second of
+/// CPU time for this much.
 pub(crate) const LARGE: u64 = 512 << 10;
-/// The bytes of functions from which an image starts on quick code. In cargo's default profile,
-/// Cranelift takes seconds for a small one.
+/// The code size, in bytes, at which an image starts on quick code. In cargo's default profile,
+/// Cranelift takes seconds even for a small image.
 const QUICK_FROM: u64 = if cfg!(debug_assertions) {
     16 << 10
 } else {
     LARGE
 };
-/// The niceness of a compilation that no container waits for: it gets a tenth of a busy core.
+/// The niceness of a compilation that no container is waiting for. It gets a tenth of a busy core.
 const BACKGROUND: i32 = 10;
-/// The time that waiting containers get to start on quick code. Even nice threads delay them,
-/// through caches and the process's memory map.
+/// How long optimization is delayed so that waiting containers can start on quick code. Even
+/// low-priority threads slow them down, by contending for caches and the process's memory map.
 const HEAD_START: Duration = Duration::from_millis(250);
-/// How long a container's creation waits for memory. Then it fails and the node retries it, because
-/// a waiting pod cannot be deleted.
+/// How long creating a container waits for memory before it fails and the node retries. The wait is
+/// limited because a pod cannot be deleted during it.
 const MEMORY_WAIT: Duration = Duration::from_secs(30);
-/// The bytes of memory from which a step is worth the time to return its freed memory to the
+/// After a step that needs at least this many bytes, it is worth returning the freed memory to the
 /// system.
 const TRIM_FROM: u64 = 32 << 20;
-/// How often an optimisation that waits for memory checks that its program is still in use.
+/// How often an optimization that is waiting for memory checks that its program is still in use.
 const UNUSED_CHECK: Duration = Duration::from_mins(10);
 
-/// Compiles, and remembers.
+/// Compiles images and caches the resulting programs.
 #[derive(Debug)]
 pub(crate) struct Compiler {
     store: CodeStore,
@@ -81,7 +84,8 @@ pub(crate) struct Compiler {
     memory: Arc<NodeMemory>,
     pub(crate) formats: Vec<Arc<dyn ApplicationFormat>>,
     quick_start: bool,
-    /// Reads images and loads kept code, so neither waits for a compilation.
+    /// A separate queue for reading images and loading stored code, so that neither waits behind a
+    /// compilation.
     reading: Queue,
     small: Queue,
     large: Queue,
@@ -94,7 +98,7 @@ struct Kept {
     /// Each entry with the value of `clock` at its last use.
     programs: BTreeMap<(String, Metering), (Arc<Entry>, u64)>,
     clock: u64,
-    /// The size in bytes of the last large image, and the time until it could run.
+    /// The size in bytes of the last large image, and how long it took to become runnable.
     last_large: Option<(u64, Duration)>,
 }
 
@@ -108,25 +112,25 @@ struct Entry {
 /// Why a container waits for its program.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Delay {
-    /// The image is in the queue of large ones, or compiles there.
+    /// The image is large, and is queued or being compiled.
     Compiling,
     /// The machine lacks the memory for the next step. Both amounts are bytes.
     Memory { needed: u64, free: u64 },
 }
 
-/// One step on the way to a program.
+/// One step in building a program.
 #[derive(Clone, Copy)]
 struct Step<'a> {
     queue: &'a Queue,
-    /// Its rank in the queue.
+    /// Determines the step's rank in the queue.
     cost: u64,
-    /// The bytes of memory that it needs.
+    /// The memory that the step needs, in bytes.
     memory: u64,
-    /// What its containers are told once it has the memory.
+    /// The delay to report to waiting containers once memory is available.
     delay: Option<Delay>,
 }
 
-/// The right to do a step: a permit of its queue, and its memory.
+/// Permission to run a step: a queue permit and a memory reservation.
 struct Admission {
     _permit: Option<Permit>,
     memory: Reservation,
@@ -139,9 +143,9 @@ type Choice = fn(&Engines, Metering, Calls) -> Result<Arc<Flavor>, String>;
 #[derive(Clone)]
 struct Job {
     digest: String,
-    /// The name of its kept code: the digest, and a suffix if a format has converted the program.
+    /// The key of the stored code: the digest, plus a suffix if a format converted the program.
     key: String,
-    /// The engine of its final code.
+    /// The engine for the final code.
     flavor: Arc<Flavor>,
     calls: Calls,
     cost: u64,
@@ -163,8 +167,7 @@ impl Compiler {
             engines,
             memory: Arc::clone(&options.memory),
             formats: options.formats.clone(),
-            // wasmtime supports Winch at its first tier, with fuzzing and security releases, on
-            // x86-64.
+            // Winch has tier 1 support in wasmtime, with fuzzing and security releases, on x86-64.
             quick_start: options.quick_start && cfg!(target_arch = "x86_64"),
             reading: queue(),
             small: queue(),
@@ -174,11 +177,10 @@ impl Compiler {
         }
     }
 
-    /// Returns an image's program, and compiles the image if necessary. The error names the image's
-    /// defect, or a lack of memory.
+    /// Returns an image's program, compiling the image if necessary. The error describes what is
+    /// wrong with the image, or reports a lack of memory.
     ///
-    /// Calls `on_delay` when it has to wait for the compilation of a large image, and when it has
-    /// to wait for memory.
+    /// Calls `on_delay` when it has to wait for a large image to compile, or for memory.
     pub(crate) async fn program(
         self: &Arc<Self>,
         image: &Image,
@@ -186,7 +188,7 @@ impl Compiler {
         on_delay: impl Fn(Delay),
     ) -> Result<Arc<Program>, String> {
         let entry = self.entry(&image.digest, metering);
-        // Boxed, because every pod's task would have room for them otherwise.
+        // Boxed, because otherwise every pod's task would reserve space for these futures.
         let program = entry
             .program
             .get_or_try_init(|| Box::pin(self.build(image, metering, &entry)));
@@ -197,7 +199,7 @@ impl Compiler {
         }
     }
 
-    /// The sentence for a container that waits for an image of `size` bytes.
+    /// Builds the status message for a container that is waiting for an image of `size` bytes.
     pub(crate) fn waiting_message(&self, name: &str, size: u64, delay: Delay) -> String {
         if let Delay::Memory { needed, free } = delay {
             return format!(
@@ -221,7 +223,7 @@ impl Compiler {
         message
     }
 
-    /// The node's interfaces beyond WASI's core.
+    /// The interfaces that the node offers beyond core WASI.
     pub(crate) fn interfaces(&self) -> &Interfaces {
         &self.engines.interfaces
     }
@@ -236,6 +238,7 @@ impl Compiler {
         let now = kept.clock;
         let key = (digest.to_owned(), metering);
         if kept.programs.len() >= KEPT_MAX && !kept.programs.contains_key(&key) {
+            // Evict the least recently used program. Running containers hold their own reference.
             let oldest = kept
                 .programs
                 .iter()
@@ -248,8 +251,8 @@ impl Compiler {
         Arc::clone(entry)
     }
 
-    /// Waits until a step has both its memory and a permit of its queue. It holds neither while it
-    /// waits for the other.
+    /// Waits until a step has both its memory and a queue permit. It never holds one while waiting
+    /// for the other.
     async fn admit(
         &self,
         step: Step<'_>,
@@ -268,6 +271,8 @@ impl Compiler {
             memory.wait_for(step.memory, on_wait).await?;
             delay.send_replace(step.delay);
             let permit = step.queue.enter(step.cost).await.ok();
+            // The memory may have been taken while this step was queued. If so, give up the permit
+            // and start over.
             if let Some(reservation) = memory.try_reserve(step.memory) {
                 return Ok(Admission {
                     _permit: permit,
@@ -277,7 +282,7 @@ impl Compiler {
         }
     }
 
-    /// Does the work of an admitted step on a thread that may block.
+    /// Runs an admitted step on a blocking thread.
     async fn run<T: Send + 'static>(
         self: &Arc<Self>,
         admission: Admission,
@@ -289,6 +294,7 @@ impl Compiler {
             if admission.memory.bytes() >= TRIM_FROM {
                 coracle_os::process::trim_heap();
             }
+            // Release the reservation only after the memory has been returned to the system.
             drop(admission);
             result
         });
@@ -302,7 +308,7 @@ impl Compiler {
         metering: Metering,
         entry: &Entry,
     ) -> Result<Arc<Program>, String> {
-        // An earlier attempt may have given up during its wait.
+        // Clear any delay left by an earlier attempt that gave up while waiting.
         entry.delay.send_replace(None);
         if metering == Metering::Virtual && self.quick_start {
             match self
@@ -372,7 +378,8 @@ impl Compiler {
                 Ok(program)
             }
         };
-        // A guest's count of instructions must not depend on the moment of its start.
+        // Metered guests never switch compilers, because their instruction count must not depend on
+        // when they started.
         if self.quick_start && metering == Metering::Off && job.cost >= QUICK_FROM {
             let admission = self
                 .admit(step(job.footprint.quick), &entry.delay)
@@ -385,8 +392,8 @@ impl Compiler {
                     );
                     return Ok(program);
                 }
-                // Winch lacks some proposals, such as garbage collection and exceptions. Cranelift
-                // has the last word on an image.
+                // Winch lacks some proposals, such as garbage collection and exceptions, so only
+                // Cranelift may reject an image.
                 Err(error) => tracing::debug!(digest = job.digest, error, "no quick code"),
             }
         }
@@ -397,7 +404,8 @@ impl Compiler {
         self.run(admission, timed(Self::optimised_program)).await
     }
 
-    /// Replaces a program's quick code. After a failure the quick code stays in use.
+    /// Replaces a program's quick code with optimized code. On failure, the quick code stays in
+    /// use.
     async fn optimise_later(self: Arc<Self>, job: Job, program: Weak<Program>) {
         tokio::time::sleep(HEAD_START).await;
         let digest = job.digest.clone();
@@ -444,8 +452,8 @@ impl Compiler {
         self.run(admission, replace).await
     }
 
-    /// Reads an image and looks for its kept code. A waiting job holds no contents: the compilation
-    /// reads them again.
+    /// Reads an image and looks for its stored code. To save memory, a queued job does not hold the
+    /// image's contents, so the compilation reads them again.
     fn read(
         &self,
         engine: Choice,
@@ -479,8 +487,8 @@ impl Compiler {
         ))
     }
 
-    /// The program to compile, and the key of its code. Runtimes with other formats may share the
-    /// kept code.
+    /// Returns the program to compile and the key of its code. A converted program gets its own
+    /// key, because runtimes with different formats may share the stored code.
     fn contents(&self, digest: &str) -> Result<(Bytes, String), String> {
         let stored = self
             .images
@@ -499,7 +507,7 @@ impl Compiler {
     fn quick_program(&self, job: &Job) -> Result<Arc<Program>, String> {
         let flavor = self.engines.quick(Metering::Off, job.calls)?;
         let compile = || MachineCode::compile(&flavor, &self.contents(&job.digest)?.0, 0);
-        // A state directory keeps only optimised code.
+        // A state directory stores only optimized code.
         let compiled = match self.store {
             CodeStore::Cache(_) => self.store.compile(&flavor, &job.key, compile)?,
             CodeStore::Directory(_) | CodeStore::None => compile()?.load(&flavor.engine)?,
@@ -520,19 +528,19 @@ impl Compiler {
             || MachineCode::compile(&job.flavor, &self.contents(&job.digest)?.0, niceness);
         let was_stored = self.images.has(&job.digest);
         let compiled = self.store.compile(&job.flavor, &job.key, compile);
-        // An image that was removed during its compilation leaves no file.
+        // If the image was removed during the compilation, do not leave its code behind.
         if was_stored && !self.images.has(&job.digest) {
             self.store.remove(&job.digest);
         }
         compiled
     }
 
-    /// The size of the compiled code that is kept of an image, in bytes.
+    /// Returns the size of an image's stored code, in bytes.
     pub(crate) fn size(&self, digest: &str) -> u64 {
         compiled_size(self.store.dir(), digest)
     }
 
-    /// The details of an image; `None`: there is none of this name.
+    /// Returns an image's details, or `None` if there is no image with this name.
     pub(crate) fn inspect(
         &self,
         name: &str,
@@ -546,8 +554,8 @@ impl Compiler {
         })
     }
 
-    /// Removes the code of images that left the store unnoticed: by a newer pull, or while the node
-    /// was down.
+    /// Removes the code of images that left the store without notice, because a newer pull replaced
+    /// them or the node was down.
     pub(crate) fn forget_orphans(&self) {
         for digest in self
             .store
@@ -567,7 +575,7 @@ impl Compiler {
     }
 }
 
-/// Reports each kind of delay of an image as it begins. It ends, with the reason, only if memory is
+/// Reports each kind of delay when it begins. Returns, with an error message, only if memory is
 /// still short after [`MEMORY_WAIT`].
 async fn follow_delays(entry: &Entry, on_delay: impl Fn(Delay)) -> String {
     let mut delays = entry.delay.subscribe();
@@ -576,7 +584,8 @@ async fn follow_delays(entry: &Entry, on_delay: impl Fn(Delay)) -> String {
     loop {
         let delay = *delays.borrow_and_update();
         if let Some(delay) = delay {
-            // The free memory changes with each measurement, which is no news.
+            // Compare only the kind, because the amount of free memory changes with every
+            // measurement.
             let kind = Some(std::mem::discriminant(&delay));
             if std::mem::replace(&mut reported, kind) != kind {
                 on_delay(delay);

@@ -1,4 +1,4 @@
-//! A container: an image with its environment, its account, and the one run that it gets.
+//! A container: an image with its environment and resource account. Each container runs once.
 
 pub(crate) mod exit;
 pub(crate) mod guest;
@@ -37,31 +37,31 @@ use crate::wasi::stdio::Log;
 /// How long a stopping container waits for a guest that is blocked on a slow disk or a pipe.
 const FILE_MAX: Duration = Duration::from_secs(1);
 
-/// A container.
+/// A Wasm container, from its creation until its removal.
 #[derive(Debug)]
 pub(crate) struct Container {
     pub(crate) environment: Environment,
     pub(crate) program: Arc<Program>,
     pub(crate) account: Arc<Account>,
     pub(crate) ports: Vec<u16>,
-    /// Where the termination message will be.
+    /// The file that the termination message is read from.
     pub(crate) termination_message: PlacedFile,
-    /// The standard input of its program, where it has one.
+    /// The program's standard input, if it has one.
     pub(crate) input: Option<Input>,
-    /// The calls of a program that is a library.
+    /// The call state, if the program is a library.
     pub(crate) library: Option<Box<Library>>,
-    /// The components of an application. `program` is then the first one's, and never runs in
-    /// `environment`.
+    /// The components, if this is an application. `program` then belongs to the first component,
+    /// and never runs in `environment`.
     pub(crate) application: Option<Box<Assembly>>,
-    /// Keeps the states of the imported interfaces until the container has ended.
+    /// Keeps the state of the imported interfaces alive until the container exits.
     states: Mutex<Option<Arc<States>>>,
     state: Mutex<State>,
-    /// Becomes true when the run is over and told.
+    /// Becomes true once the container has exited and the exit has been reported.
     over: watch::Sender<bool>,
 }
 
-/// The components of an application. Each is a container that is never started, with the account of
-/// the whole.
+/// The components of an application. Each is a container that is never started and that shares the
+/// application's account.
 #[derive(Debug)]
 pub(crate) struct Assembly {
     pub(crate) routing: Arc<Routing>,
@@ -75,12 +75,12 @@ pub(crate) struct Input {
     pub(crate) writers: Writers,
 }
 
-/// The writers of a standard input.
+/// Who may write to a container's standard input.
 #[derive(Clone, Debug)]
 pub(crate) enum Writers {
     /// No writer: the container has a terminal, but no input to attach to.
     Nobody,
-    /// The first attached client. The input ends when it leaves.
+    /// The first attached client. The input closes when that client detaches.
     First,
     /// Every attached client.
     All,
@@ -89,7 +89,7 @@ pub(crate) enum Writers {
 }
 
 impl Input {
-    /// The input of a new container; `None`: it is at its end.
+    /// Creates the input for a new container. `None` means that the guest reads end-of-file.
     pub(crate) fn of(spec: &ContainerSpec, platform: &Platform) -> Option<Self> {
         let flow = Flow::default();
         let writers = match spec.terminal {
@@ -115,7 +115,7 @@ impl Input {
     }
 }
 
-/// How far a container is.
+/// A container's lifecycle state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum State {
     Created,
@@ -170,13 +170,13 @@ impl Container {
         *self.state.lock().unwrap_or_else(PoisonError::into_inner) = state;
     }
 
-    /// Asks it to end.
+    /// Asks the container to terminate.
     pub(crate) fn end(&self, ending: Ending) {
         ending.ask(&self.environment.platform.ending);
     }
 
-    /// The weakest request that ends the guest from outside. A guest that imports termination ends
-    /// by itself within its grace period.
+    /// Returns the weakest request at which the host terminates the guest. A guest that imports
+    /// `termination` gets its grace period to exit by itself.
     pub(crate) fn ended_by(&self) -> Ending {
         if self.program.hears_termination {
             Ending::Kill
@@ -185,14 +185,14 @@ impl Container {
         }
     }
 
-    /// Waits until its run is over, if it has one.
+    /// Waits until the container has exited. Returns immediately if it was never started.
     pub(crate) async fn wait(&self) {
         if self.state() != State::Created {
             let _ = self.over.subscribe().wait_for(|over| *over).await;
         }
     }
 
-    /// How it ended, if it has.
+    /// Returns the exit code, if the container has exited.
     pub(crate) fn exit_code(&self) -> Option<i32> {
         match self.state() {
             State::Ended(exit) => Some(exit.code),
@@ -208,7 +208,7 @@ impl Container {
         }
         self.set_state(State::Ended(exit));
         self.over.send_replace(true);
-        // The host's own tasks for this container may wait for that.
+        // The host's own tasks for this container may be waiting for this signal.
         self.end(Ending::Stop);
         self.application
             .iter()
@@ -233,7 +233,8 @@ impl Container {
         self.environment.store(code, &self.account, shared)
     }
 
-    /// A store for the instance that is the container's program: it alone reads the input.
+    /// Creates the store for the container's main instance, which is the only one that reads
+    /// standard input.
     fn own_store(&self, code: &Code, shared: &Shared) -> wasmtime::Result<Store<Guest>> {
         let Some(input) = &self.input else {
             return self.store(code, shared);
@@ -249,9 +250,10 @@ impl Container {
         environment.store(code, &self.account, shared)
     }
 
-    /// Counts an instance that failed in a request or a call, and tells the node at a limited rate.
+    /// Counts an instance that failed during a request or call, and reports it to the node at a
+    /// limited rate.
     pub(crate) fn report_trap(&self, error: &wasmtime::Error) {
-        // Tokio's clock is the virtual one where the cluster has one.
+        // Use tokio's clock, which follows the cluster's virtual time if it has any.
         if self
             .account
             .count_trap(tokio::time::Instant::now().into_std())
@@ -277,7 +279,8 @@ impl Container {
     }
 }
 
-/// Waits until a container is asked for at least this; for ever when it is never asked.
+/// Waits until the container receives a request to terminate that is at least as strong as
+/// `at_least`.
 pub(crate) async fn asked(container: &Container, at_least: Ending) -> Ending {
     let mut ending = container.environment.platform.ending.subscribe();
     let asked = ending
@@ -286,12 +289,13 @@ pub(crate) async fn asked(container: &Container, at_least: Ending) -> Ending {
         .map(|ending| *ending);
     match asked {
         Ok(ending) => ending,
-        // The sender is in the container, which is borrowed here.
+        // This cannot happen, because the borrowed container owns the sender.
         Err(_) => std::future::pending().await,
     }
 }
 
-/// Runs a container to its end. The permit is for its one instance, or for a service's start.
+/// Runs a container until it exits. The permit is for a command's only instance, or for a service's
+/// startup code.
 pub(crate) async fn run(
     shared: &Arc<Shared>,
     container: &Arc<Container>,
@@ -304,11 +308,11 @@ pub(crate) async fn run(
         .on_kill(move || Ending::Kill.ask(&ending));
     let mut exit = command(shared, container, permit).await;
     if container.program.code().handler().is_some() {
-        // A service's start succeeds or fails by design: no status is lost.
+        // A service's startup code only succeeds or fails by design, so no exit status was lost.
         exit.message
             .take_if(|message| message == EXIT_STATUS_UNKNOWN);
         if exit.code == 0 {
-            // Boxed, so that a command's task has no room for a service.
+            // Boxed, so that a command's task does not reserve space for a service's future.
             exit = Box::pin(service::serve(shared, container)).await;
         } else if exit.code == exit::TRAPPED {
             let advice = "coracle: a service runs its `main` once before it serves; leave a placeholder `main` empty";
@@ -318,6 +322,7 @@ pub(crate) async fn run(
     if let Some(library) = &container.library {
         exit = Box::pin(library::serve(shared, container, library)).await;
     }
+    // A guest that was killed for its memory use is reported as out of memory, however it failed.
     if let Some(cause) = container.account.memory.killed().filter(|_| exit.code != 0) {
         exit = exit::out_of_memory(cause);
     }
@@ -332,7 +337,7 @@ pub(crate) async fn run(
     }
 }
 
-/// Runs a command, or a service's start if it has one.
+/// Runs a command, or a service's startup code if it has any.
 async fn command(
     shared: &Arc<Shared>,
     container: &Arc<Container>,
@@ -348,6 +353,7 @@ async fn command(
         Ok(store) => store,
         Err(error) => return exit::failed(&format!("{error:#}")),
     };
+    // Nothing is ever sent. The receiver completes when the guest's future is dropped.
     let (runs, is_gone) = oneshot::channel::<()>();
     let guest = async move {
         let _held = (permit, runs);
@@ -370,8 +376,8 @@ async fn command(
             Err(error) => exit::failed(&format!("the runtime failed: {error}")),
         },
         ending = asked(container, container.ended_by()) => {
-            // The guest ends at its next yield, within one slice, or when its blocking file call
-            // returns.
+            // The guest stops at its next yield, which is within one time slice, or when its
+            // blocking file call returns.
             task.abort();
             let _ = tokio::time::timeout(FILE_MAX, is_gone).await;
             exit::asked_for(ending)
@@ -379,7 +385,7 @@ async fn command(
     }
 }
 
-/// Makes an instance and runs it to its end.
+/// Creates an instance and runs it to completion.
 pub(crate) async fn enter(entry: Entry, mut store: Store<Guest>) -> wasmtime::Result<()> {
     let started = Instant::now();
     let result = panics::caught(call(entry, &mut store)).await;
@@ -388,13 +394,13 @@ pub(crate) async fn enter(entry: Entry, mut store: Store<Guest>) -> wasmtime::Re
     result
 }
 
-/// `wasi:cli/run` knows only success and failure.
+/// Converts the result of `wasi:cli/run`, which can only report success or failure.
 fn ended(result: Result<(), ()>) -> wasmtime::Result<()> {
     result.map_err(|()| exit::Failure.into())
 }
 
-/// The large steps are boxed. Otherwise every guest would keep room for the largest one as long as
-/// it lives.
+/// Instantiates the guest and calls its entry point. The large futures are boxed, so that a guest
+/// does not reserve space for the largest one throughout its life.
 async fn call(entry: Entry, store: &mut Store<Guest>) -> wasmtime::Result<()> {
     match entry {
         Entry::Module(pre) => {

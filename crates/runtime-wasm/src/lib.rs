@@ -1,26 +1,29 @@
 //! The Wasm runtime: Coracle's `Runtime` port on wasmtime.
 //!
-//! A container is a core module with `_start` (WASI 0.1), a `wasi:cli/run` component (0.2 or 0.3),
-//! or an HTTP service. A `wasi:http/incoming-handler` (0.2) gets an instance a request, and a
-//! `wasi:http/handler` (0.3) reuses instances. A component with both exports runs `run` once and
-//! serves if it succeeded. So a service can check its configuration and fail at its start. A
-//! handler of 0.3 needs a `run` of 0.3 for that. A component that exports only other functions is a
-//! library, and takes calls (`library.rs`). An application is several services in one container
-//! (`application.rs`).
+//! A container runs one of the following:
 //!
-//! The runtime decides nothing. Restarts, back-off, pull policy and phases are the agent's. And no
-//! guest ever reaches the operating system's network, a file outside of its pod's volumes, or a
-//! thread that is not a guest thread.
+//! - A command: a core module with `_start` (WASI 0.1), or a `wasi:cli/run` component (0.2 or 0.3).
+//! - An HTTP service. A `wasi:http/incoming-handler` (0.2) gets one instance per request, and a
+//!   `wasi:http/handler` (0.3) reuses instances. If the component also exports `run`, that is
+//!   called once, and the service starts only if it succeeds. This lets a service check its
+//!   configuration and fail at startup. A 0.3 handler needs a 0.3 `run` for this.
+//! - A library: a component that exports only other functions, and accepts calls (`library.rs`).
+//! - An application: several services in one container (`application.rs`).
 //!
-//! - Ends: see `exit.rs`. WASI has no signals: stopping ends a command at once (143), unless it
-//!   imports `termination` of `coracle:pod/lifecycle` and ends by itself. A service finishes its
-//!   open requests and exits with 0. Killing is 137.
-//! - Limits: a guest beyond its memory limit ends as `OOMKilled`. CPU has time slices and a quota.
-//!   Fuel uses a second engine that counts instructions: a total ends the guest (`FuelExhausted`),
-//!   and a rate pauses it.
-//! - Files below the state's folder: `images/` (the store of `coracle-images`), `pods/` (volumes)
-//!   and `compiled/` (machine code, by digest and engine). Only this crate writes to `compiled/`,
-//!   because it runs that code unchecked.
+//! The runtime contains no policy: the agent handles restarts, back-off, pull policy and phases. A
+//! guest never has access to the operating system's network, to files outside its pod's volumes, or
+//! to threads that are not meant for guests.
+//!
+//! - Termination: see `exit.rs`. WASI has no signals, so a stopped command is terminated
+//!   immediately (143), unless it imports `termination` from `coracle:pod/lifecycle` and exits by
+//!   itself. A service finishes its open requests and exits with 0. A killed container exits
+//!   with 137.
+//! - Limits: a guest that exceeds its memory limit is `OOMKilled`. CPU time is sliced and subject
+//!   to a quota. Fuel uses a second engine that counts instructions: exceeding a total terminates
+//!   the guest (`FuelExhausted`), and exceeding a rate pauses it.
+//! - Files in the state directory: `images/` (the `coracle-images` store), `pods/` (volumes) and
+//!   `compiled/` (machine code, by digest and engine). Only this crate may write to `compiled/`,
+//!   because it runs that code without validating it.
 
 mod error;
 mod options;

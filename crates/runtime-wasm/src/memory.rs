@@ -1,5 +1,4 @@
-//! The memory of guests: a sum for each container's instances, one for each pod, and one for the
-//! node.
+//! Memory accounting for guests, with totals per container, per pod and per node.
 
 mod compilations;
 pub(crate) mod limiter;
@@ -17,8 +16,8 @@ use wasmtime::{GcHeapOutOfMemory, ResourceLimiter};
 pub(crate) use self::compilations::{NeverFits, Reservation};
 pub use self::node::NodeMemory;
 
-/// The most linear memories of one instance. Each reserves 4 GiB of address space, however small it
-/// is.
+/// The maximum number of linear memories per instance. Each reserves 4 GiB of address space,
+/// however small it is.
 pub(crate) const MEMORIES_MAX: u32 = 32;
 /// The size of a table element in bytes.
 const TABLE_ELEMENT_BYTES: usize = size_of::<usize>();
@@ -53,7 +52,7 @@ pub(crate) struct MemoryAccount {
     killed: OnceLock<MemoryExceeded>,
 }
 
-/// Asks the runtime to end a container now.
+/// A callback that asks the runtime to kill a container.
 struct Kill(Box<dyn Fn() + Send + Sync>);
 
 impl fmt::Debug for Kill {
@@ -62,8 +61,8 @@ impl fmt::Debug for Kill {
     }
 }
 
-/// A guest wanted more memory than a limit allows. As the error of an instance it ends the guest at
-/// once.
+/// A guest requested more memory than a limit allows. Returned from the limiter, this error
+/// terminates the guest immediately.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum MemoryExceeded {
     /// The container's own limit.
@@ -92,20 +91,21 @@ pub(crate) enum MemoryExceeded {
     AtStart {
         /// The container's limit in bytes.
         limit: u64,
-        /// The bytes that the instance needs at least.
+        /// The minimum number of bytes that the instance needs.
         needs: u64,
     },
-    /// One of the limits, for the heap of the garbage collector. wasmtime drops the limiter's own
-    /// error there.
+    /// The garbage collector's heap hit a limit. Which one is unknown, because wasmtime discards
+    /// the limiter's error in this case.
     #[error("memory limit exceeded: the heap of the garbage collector is full and cannot double")]
     Heap,
-    /// The limit of all guests of the node.
+    /// The limit that all of the node's guests share.
     #[error("{NODE_MEMORY} {limit} bytes of memory for Wasm guests are used up")]
     Node {
         /// The node's limit in bytes.
         limit: u64,
     },
-    /// The same, but another guest was killed to make room. A later try may succeed.
+    /// The node's limit was hit, but another guest has been killed to make room. A retry may
+    /// succeed.
     #[error(
         "{NODE_MEMORY} {limit} bytes of memory for Wasm guests are used up, and a killed guest still holds its part"
     )]
@@ -116,7 +116,7 @@ pub(crate) enum MemoryExceeded {
 }
 
 impl MemoryExceeded {
-    /// The limit that ended an instance. `None`: the error has another cause.
+    /// Returns the limit that terminated an instance, or `None` if the error has another cause.
     pub(crate) fn of(error: &wasmtime::Error) -> Option<Self> {
         error
             .downcast_ref()
@@ -125,12 +125,13 @@ impl MemoryExceeded {
     }
 }
 
-/// Rounds up to a tenth, so that the figure suffices as a limit.
+/// Converts bytes to MiB, rounding up to a tenth so that the figure is large enough to use as a
+/// limit.
 fn mebibytes(bytes: u64) -> f64 {
     bytes.saturating_mul(10).div_ceil(1 << 20) as f64 / 10.0
 }
 
-/// Adds unless the sum would be over the limit.
+/// Adds `bytes` to `used`, unless that would exceed the limit.
 fn reserve(used: &AtomicU64, limit: u64, bytes: u64) -> bool {
     used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |used| {
         used.checked_add(bytes).filter(|sum| *sum <= limit)
@@ -139,7 +140,7 @@ fn reserve(used: &AtomicU64, limit: u64, bytes: u64) -> bool {
 }
 
 impl MemoryAccount {
-    /// No memory in use, and at most `limit` bytes. `None`: only the node's limit holds.
+    /// Creates an empty account. Without a `limit`, only the node's limit applies.
     pub(crate) fn new(limit: Option<u64>, node: Arc<NodeMemory>) -> Self {
         Self {
             limit: AtomicU64::new(limit.unwrap_or(UNLIMITED)),
@@ -152,15 +153,15 @@ impl MemoryAccount {
         }
     }
 
-    /// The account of a new container of a pod. The pod takes the shared limit, unless its other
-    /// containers hold more.
+    /// Creates the account for a new container in a pod. This also sets the pod's shared limit,
+    /// unless its other containers already use more than that.
     pub(crate) fn in_pod(limits: &Limits, pod: Arc<PodMemory>, node: Arc<NodeMemory>) -> Self {
         let account = Self {
             pod,
             request: AtomicU64::new(limits.memory_request),
             ..Self::new(limits.memory, node)
         };
-        // The resize of those other containers reports the refusal, and tries again.
+        // A failure can be ignored: resizing those other containers reports it, and retries.
         let _ = account.resize(limits);
         account
     }
@@ -169,7 +170,7 @@ impl MemoryAccount {
     ///
     /// # Errors
     ///
-    /// When one of them is below its use. Neither changes then.
+    /// Fails, and changes nothing, if either limit is below current usage.
     pub(crate) fn resize(&self, limits: &Limits) -> Result<(), String> {
         check_memory_limit("container", limits.memory, self.used())?;
         check_memory_limit(
@@ -196,10 +197,10 @@ impl MemoryAccount {
         self.used.load(Ordering::Relaxed)
     }
 
-    /// Lets the node kill the container when the guests' memory is used up. `kill` must only ask
-    /// for the end, and not wait.
+    /// Allows the node to kill this container when memory for guests runs out. `kill` must only
+    /// request termination, and must not wait for it.
     ///
-    /// A container without this call ends only when its own growth fails.
+    /// Without this call, the container is terminated only when one of its own allocations fails.
     pub(crate) fn on_kill(self: &Arc<Self>, kill: impl Fn() + Send + Sync + 'static) {
         if self.kill.set(Kill(Box::new(kill))).is_ok() {
             self.node.add(self);
@@ -217,12 +218,13 @@ impl MemoryAccount {
         }
     }
 
-    /// The bytes above the request; negative below it.
+    /// Returns usage minus the request, in bytes.
     fn excess(&self) -> i128 {
         i128::from(self.used()) - i128::from(self.request.load(Ordering::Relaxed))
     }
 
     fn grow(&self, bytes: u64, overdraws: bool) -> Result<(), MemoryExceeded> {
+        // Charge the container, the pod and the node in turn, rolling back if a later one refuses.
         let limit = self.limit.load(Ordering::Relaxed);
         if !reserve(&self.used, limit, bytes) {
             return Err(MemoryExceeded::Container { limit });
@@ -238,15 +240,16 @@ impl MemoryAccount {
         })
     }
 
-    /// Charges bytes that this process holds for the container's guests, until the answer is
-    /// dropped.
+    /// Charges host memory that is held on behalf of the container's guests, until the returned
+    /// guard is dropped.
     ///
     /// # Errors
     ///
-    /// When a limit does not allow them.
+    /// Fails if that would exceed a limit.
     pub(crate) fn hold(self: &Arc<Self>, bytes: usize) -> Result<Held, MemoryExceeded> {
         let bytes = bytes as u64;
-        // The callers cannot wait for a killed guest, and their buffers are small.
+        // Allow an overdraft: callers cannot wait for a killed guest to free its memory, and their
+        // buffers are small.
         self.grow(bytes, true)?;
         Ok(Held {
             account: Arc::clone(self),
@@ -261,7 +264,7 @@ impl MemoryAccount {
     }
 }
 
-/// Bytes that this process holds for a container. Dropping it gives them back to the account.
+/// Host memory that is charged to a container. Dropping it releases the charge.
 #[derive(Debug)]
 pub(crate) struct Held {
     account: Arc<MemoryAccount>,
@@ -274,20 +277,20 @@ impl Drop for Held {
     }
 }
 
-/// The memory of one instance, as wasmtime's limiter of its store. Dropping it gives the memory
-/// back to the account.
+/// Tracks the memory of one instance, as its store's resource limiter. Dropping it releases the
+/// charge.
 #[derive(Debug)]
 pub(crate) struct InstanceMemory {
     account: Arc<MemoryAccount>,
     held: u64,
-    /// The growth that was allowed last: wasmtime may tell that it failed after all.
+    /// The size of the last allowed growth, kept because wasmtime may report that it failed after
+    /// all.
     last: u64,
     /// The limit of this instance alone, in bytes.
     limit: u64,
 }
 
 impl InstanceMemory {
-    /// An instance without memory yet.
     pub(crate) fn new(account: Arc<MemoryAccount>) -> Self {
         Self {
             account,
@@ -297,12 +300,12 @@ impl InstanceMemory {
         }
     }
 
-    /// Bounds the bytes of this instance, in addition to its container's limit.
+    /// Limits the memory of this instance, in addition to its container's limit.
     pub(crate) fn limit_to(&mut self, limit: u64) {
         self.limit = limit;
     }
 
-    /// The bytes of its memories and tables.
+    /// Returns the size of the instance's memories and tables, in bytes.
     pub(crate) fn held(&self) -> u64 {
         self.held
     }
@@ -315,7 +318,8 @@ impl InstanceMemory {
                 limit: self.limit,
             }));
         }
-        // An error, not `false`: the guest ends here instead of being told that there is no memory.
+        // Return an error rather than `false`, so that the guest is terminated instead of seeing a
+        // failed allocation.
         self.account
             .grow(bytes, false)
             .map_err(wasmtime::Error::new)?;

@@ -1,11 +1,13 @@
-//! The virtual network of a runtime's pods: the holder of each pod's ports, and the delivery of
-//! connections to it.
+//! The virtual network of a runtime's pods. It tracks who holds each port, and delivers connections
+//! to them.
 //!
 //! A pod has two sides: its own address, and loopback, which only its own containers and
-//! port-forwards reach. Nothing here is the operating system's, so two pods may have the same port.
+//! port-forwards can reach. None of this involves the operating system, so two pods can use the
+//! same port.
 //!
-//! In another runtime's sandbox, both sides belong to that sandbox's network. The runtime takes its
-//! ports there too, and asks the host for a port that no guest holds.
+//! If another runtime created the pod's sandbox, both sides belong to that sandbox's network. This
+//! runtime then binds its ports there too, and dials through the host for any port that no guest
+//! holds.
 
 pub(crate) mod flow;
 pub(crate) mod pipe;
@@ -28,7 +30,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use crate::open_files::OpenFiles;
 use crate::wasi::sockets::{Arrivals, Mailbox};
 
-/// The most sockets of a pod's guests at one time, streams, datagrams and lookups together.
+/// The maximum number of sockets that a pod's guests may have open, counting TCP, UDP and DNS
+/// lookups together.
 const SOCKETS_MAX: usize = 1_024;
 
 /// The protocol of a port.
@@ -42,20 +45,22 @@ type Binding = (Uid, Protocol, u16, Side);
 
 /// A `wasi:http` service, as the network uses it.
 pub(crate) trait HttpService: std::fmt::Debug + Send + Sync {
-    /// Opens a connection to the service; `None` at its limit of connections.
+    /// Opens a connection to the service. Returns `None` if it is at its connection limit.
     fn connect(self: Arc<Self>, from: Option<SocketAddr>) -> Option<ByteStream>;
 
-    /// Serves a client on its own stream. At its limit of connections it gives the stream back.
+    /// Serves a client directly on the client's stream. Returns the stream if the service is at its
+    /// connection limit.
     fn take(
         self: Arc<Self>,
         client: ByteStream,
         from: Option<SocketAddr>,
     ) -> Result<Serving, ByteStream>;
 
-    /// Admits one request without a connection; `None` at its limit of connections.
+    /// Admits one request without a connection. Returns `None` if the service is at its connection
+    /// limit.
     fn responder(self: Arc<Self>, from: Option<SocketAddr>) -> Option<Responder>;
 
-    /// Ends all connections and instances.
+    /// Closes all connections and terminates all instances.
     fn close(&self);
 }
 
@@ -64,13 +69,13 @@ pub(crate) trait HttpService: std::fmt::Debug + Send + Sync {
 pub(crate) enum Holder {
     /// A `wasi:http` service.
     Service(Arc<dyn HttpService>),
-    /// A guest's socket. It takes connections when it listens.
+    /// A guest's TCP socket. It accepts connections once it is listening.
     Stream(Arc<Arrivals>),
-    /// A guest's socket for datagrams.
+    /// A guest's UDP socket.
     Datagrams(Arc<Mailbox>),
 }
 
-/// The network.
+/// The port bindings of all of the runtime's pods.
 #[derive(Debug, Default)]
 pub(crate) struct Network(Mutex<Inner>);
 
@@ -84,15 +89,15 @@ struct Inner {
 #[derive(Debug)]
 pub(crate) struct PodNetwork {
     addresses: PodAddresses,
-    /// Another runtime made the sandbox.
+    /// Whether another runtime created the sandbox.
     pub(crate) is_shared: bool,
-    /// The descriptors of its sockets and its files.
+    /// The file descriptor budget for the pod's sockets and files.
     pub(crate) files: OpenFiles,
     sockets: Arc<Semaphore>,
 }
 
 impl PodNetwork {
-    /// A permit for one more socket; `None`: there are as many as there may be.
+    /// Returns a permit for one more socket, or `None` if the pod is at its limit.
     pub(crate) fn socket(&self) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.sockets).try_acquire_owned().ok()
     }
@@ -106,7 +111,7 @@ impl std::ops::Deref for PodNetwork {
     }
 }
 
-/// Ports that are held until this is dropped.
+/// A bound port, which is released on drop.
 #[derive(Debug)]
 pub(crate) struct Claim {
     network: Arc<Network>,
@@ -142,7 +147,6 @@ pub(crate) fn sides(pod: &PodNetwork, address: IpAddr) -> Option<&'static [Side]
 }
 
 impl Network {
-    /// A pod begins.
     pub(crate) fn add_pod(&self, sandbox: &Sandbox, files: OpenFiles) {
         let pod = &sandbox.pod;
         let is_shared = sandbox.runtime != RuntimeKind::Wasm;
@@ -157,18 +161,16 @@ impl Network {
         self.lock().pods.insert(pod.clone(), Arc::new(network));
     }
 
-    /// A pod is gone.
     pub(crate) fn forget(&self, pod: &Uid) {
         self.lock().pods.remove(pod);
     }
 
-    /// The network of an existing pod.
     pub(crate) fn pod(&self, pod: &Uid) -> Option<Arc<PodNetwork>> {
         self.lock().pods.get(pod).cloned()
     }
 
-    /// Gives a service all its ports, or none; the error names the taken port. The service holds
-    /// them until it releases them and drops the returned handles.
+    /// Binds all of a service's ports, or none of them. The error is a port that is already in use.
+    /// The ports stay bound until the service calls `unserve` and drops the returned handles.
     pub(crate) fn serve(
         &self,
         host: &dyn RuntimeHost,
@@ -193,7 +195,7 @@ impl Network {
             );
         }
         drop(inner);
-        // The ports open last, so that their first client finds the service.
+        // Open the outside ports last, so that their first client finds the service.
         let outside = ports.iter().map(|port| {
             self.outside(host, pod, *port, EVERYWHERE, Protocol::Tcp)
                 .map_err(|_| *port)
@@ -206,8 +208,8 @@ impl Network {
             .collect())
     }
 
-    /// Opens a port in the network of another runtime's sandbox, where the pod has one. The error
-    /// is told here.
+    /// Opens a port in the sandbox's network, if another runtime created the sandbox. A failure to
+    /// open it is logged here.
     fn outside(
         &self,
         host: &dyn RuntimeHost,
@@ -244,11 +246,11 @@ impl Network {
             .bindings
             .extract_if(of_pod, |_, holder| is_its(holder))
             .collect();
-        // Not under the lock.
+        // Drop the holders only after the lock has been released.
         drop(gone);
     }
 
-    /// Closes all ports and ends all services, which would otherwise keep the runtime alive.
+    /// Closes all ports and shuts down all services, which would otherwise keep the runtime alive.
     pub(crate) fn close(&self) {
         let bindings = std::mem::take(&mut self.lock().bindings);
         for holder in bindings.into_values() {
@@ -274,7 +276,8 @@ impl Network {
         drop(inner);
     }
 
-    /// Takes a port for a socket, any where it is 0; `None`: it is taken.
+    /// Binds a port for a socket, picking a free one if `port` is 0. Returns `None` if the port is
+    /// in use.
     pub(crate) fn claim(
         self: &Arc<Self>,
         host: &dyn RuntimeHost,
@@ -288,8 +291,8 @@ impl Network {
         } else {
             Protocol::Tcp
         };
-        // A known port opens last, so that its first client finds the holder. The sandbox's kernel
-        // chooses any other port.
+        // A specific port is opened outside last, so that its first client finds the holder. Port 0
+        // is opened outside first, because the sandbox's kernel chooses the number.
         let outside = if port == 0 {
             self.outside(host, pod, port, sides, protocol).ok()?
         } else {
@@ -337,6 +340,8 @@ impl Network {
             .unwrap_or(Side::Own);
         match (self.open(pod, to.port(), side, from), network) {
             (Ok(connecting), _) => connecting,
+            // No guest accepted the connection, but a container of the other runtime may hold the
+            // port.
             (Err(_), Some(network)) if network.is_shared => network.files.dial(|| {
                 host.connect(
                     pod,
@@ -350,7 +355,7 @@ impl Network {
         }
     }
 
-    /// Connects to a port. The error is for where it is refused at once.
+    /// Connects to a port. Returns an error if the connection is refused immediately.
     pub(crate) fn open(
         &self,
         pod: &Uid,
@@ -367,7 +372,8 @@ impl Network {
             )
         };
         let refused = || failed(OpenErrorKind::Refused, "connection refused");
-        // Under the lock, so that a closing listener knows all its connections.
+        // Connect while holding the lock, so that a closing listener knows about all of its
+        // connections.
         match (
             inner
                 .bindings
@@ -390,8 +396,8 @@ impl Network {
         }
     }
 
-    /// Gives a client's own stream to a `wasi:http` service. For any other holder, the caller gets
-    /// the stream back.
+    /// Hands a client's stream to a `wasi:http` service. If no such service holds the port, the
+    /// stream is returned.
     pub(crate) fn serve_client(
         &self,
         pod: &Uid,
@@ -399,7 +405,7 @@ impl Network {
         from: Option<SocketAddr>,
         client: ByteStream,
     ) -> Result<Serving, ByteStream> {
-        // Under the lock, as above.
+        // Hold the lock throughout, as in `open`.
         match self
             .lock()
             .bindings
@@ -417,7 +423,7 @@ impl Network {
         port: u16,
         from: Option<SocketAddr>,
     ) -> Option<Responder> {
-        // Under the lock, as above.
+        // Hold the lock throughout, as in `open`.
         match self
             .lock()
             .bindings
@@ -428,7 +434,7 @@ impl Network {
         }
     }
 
-    /// Opens a way for datagrams to a port.
+    /// Opens a stream that carries datagrams to a UDP port.
     pub(crate) fn open_datagrams(
         &self,
         pod: &Uid,
@@ -451,7 +457,7 @@ impl Network {
             .ok_or_else(|| refused(Some(&network)))
     }
 
-    /// The socket for datagrams at a port.
+    /// Returns the UDP socket that is bound to a port.
     pub(crate) fn mailbox(&self, pod: &Uid, port: u16, side: Side) -> Option<Arc<Mailbox>> {
         match self
             .lock()
@@ -491,7 +497,7 @@ impl Inner {
     }
 }
 
-/// A port, for messages.
+/// Formats a pod's port for error messages.
 fn at(network: Option<&Arc<PodNetwork>>, pod: &Uid, port: u16) -> String {
     match network {
         Some(network) => SocketAddr::new(network.address, port).to_string(),

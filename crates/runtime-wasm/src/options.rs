@@ -11,71 +11,72 @@ use crate::http::application::ApplicationFormat;
 use crate::memory::NodeMemory;
 use crate::wasi::interface::Interface;
 
-/// Where guests run, and by which clock.
+/// Where guests run, and which clock they use.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Placement {
-    /// On threads of the runtime's own, by the machine's clocks.
+    /// Guests run on the runtime's own threads, and use the machine's clocks.
     #[default]
     Threads,
-    /// On the tokio runtime that [`WasmRuntime::new`](crate::WasmRuntime::new) is called in, by its
-    /// clock, paused or not. It must be a current_thread runtime.
+    /// Guests run on the tokio runtime that calls [`WasmRuntime::new`](crate::WasmRuntime::new),
+    /// and use its clock, whether or not it is paused. It must be a `current_thread` runtime.
     ///
-    /// Guests have turns of 100,000 instructions, which take ten milliseconds of that clock. A
-    /// guest that spins takes time like any other, and a paused clock goes on only when every guest
-    /// waits. Their randomness comes from the seed; an instance that draws more than 64 KiB gets
-    /// the same again.
+    /// Guests run in turns of 100,000 instructions, each of which takes ten milliseconds on that
+    /// clock. A spinning guest therefore takes time like any other, and a paused clock advances
+    /// only when every guest is waiting. Random numbers come from the seed, and repeat once an
+    /// instance has drawn 64 KiB.
     Inline {
-        /// The wall time when the runtime is made.
+        /// The wall-clock time at which the runtime is created.
         wall: Timestamp,
-        /// Where guests' randomness begins.
+        /// The seed for the guests' random numbers.
         seed: u64,
     },
 }
 
-/// How a [`WasmRuntime`](crate::WasmRuntime) is set up.
+/// The configuration of a [`WasmRuntime`](crate::WasmRuntime).
 #[derive(Clone)]
 #[non_exhaustive]
 pub struct WasmOptions {
-    /// Where images, compiled code and volumes are kept. `None`: images in memory, volumes in a
-    /// temporary folder that goes with the runtime.
+    /// The directory for images, compiled code and volumes. If `None`, images stay in memory, and
+    /// volumes use a temporary directory that is deleted with the runtime.
     pub state_dir: Option<PathBuf>,
-    /// Without a [`Self::state_dir`]: a folder of compiled code that runtimes and processes share.
-    /// It must be private to this user; otherwise the runtime warns and keeps no code.
+    /// A directory of compiled code that runtimes and processes share. It is used only without a
+    /// [`Self::state_dir`]. If it is not private to this user, the runtime logs a warning and
+    /// stores no code.
     pub code_cache: Option<PathBuf>,
-    /// Where guests run. The threads below are those of [`Placement::Threads`].
+    /// Where guests run. The thread count below applies only to [`Placement::Threads`].
     pub placement: Placement,
-    /// Threads that services may keep busy, 1 or more, and as many for other guests. The default is
-    /// one a core.
+    /// The number of threads for services, at least 1. Other guests get the same number again. The
+    /// default is one per core.
     pub guest_threads: usize,
-    /// The most concurrent instances, from 1 to 10,000. A command is one, and so is each open
-    /// request of a service. One service may have half. Each reserves 4 GiB of address space, and
-    /// only touched pages take memory.
+    /// The maximum number of concurrent instances, from 1 to 10,000. Each command counts as one, as
+    /// does each open request of a service. One service may use at most half. Each instance
+    /// reserves 4 GiB of address space, but only touched pages take memory.
     pub max_instances: u32,
-    /// The bytes of a guest's call stack, from 256 KiB to 256 MiB. The default is 4 MiB. Only
-    /// touched pages take memory.
+    /// The size of a guest's call stack in bytes, from 256 KiB to 256 MiB. The default is 4 MiB.
+    /// Only touched pages take memory.
     pub stack_bytes: u64,
-    /// The most large images that are compiled at one time for waiting pods, 1 or more. As many
-    /// small ones are compiled beside them.
+    /// The maximum number of large images that are compiled at once for waiting pods, at least 1.
+    /// The same number of small images can be compiled alongside them.
     pub compile_concurrency: usize,
-    /// Whether a large image starts on quickly compiled code until its optimised code is ready. The
-    /// default is true; it applies on x86-64. Under virtual time, it gives such code for good to
-    /// every guest without a limit of fuel.
+    /// Whether a large image starts on quickly compiled code until its optimized code is ready. The
+    /// default is true, and the option applies only on x86-64. Under virtual time, every guest
+    /// without a fuel limit uses such code permanently.
     pub quick_start: bool,
-    /// The memory of all guests together, which runtimes may share. The default has no limit: a
-    /// node gives one that fits its machine.
+    /// The memory account for all guests, which several runtimes may share. The default has no
+    /// limit, but a node supplies one that fits its machine.
     pub memory: Arc<NodeMemory>,
-    /// How registries are reached; `None`: nothing is fetched, and images are imported or built in.
-    /// Nothing is fetched inline either: a real transfer takes time that a paused clock knows
-    /// nothing of.
+    /// How to reach registries. If `None`, nothing is pulled, and images must be imported or built
+    /// in. An inline runtime never pulls either, because a paused clock cannot account for the time
+    /// of a real transfer.
     pub registries: Option<Registries>,
-    /// Images that come with the program. The store's own images go before them.
+    /// Images that are built into the host program. Images in the store take precedence.
     pub builtin_images: Option<BuiltinImages>,
     /// The canonical names of those images, so that the runtime can report their imports.
     pub builtin_names: Vec<String>,
     /// The interfaces of the host program.
     pub interfaces: Vec<Interface>,
-    /// The formats of the applications that it runs.
+    /// The application formats that the runtime supports.
     pub formats: Vec<Arc<dyn ApplicationFormat>>,
 }
 
@@ -89,8 +90,8 @@ impl Default for WasmOptions {
             guest_threads: cores,
             max_instances: 1_000,
             stack_bytes: 4 << 20,
-            // A compilation uses every core itself; a second one keeps them busy where the first is
-            // sequential.
+            // One compilation already uses every core. A second keeps them busy during the first
+            // one's sequential phases.
             compile_concurrency: 2,
             quick_start: true,
             memory: Arc::new(NodeMemory::new(u64::MAX)),

@@ -1,4 +1,4 @@
-//! The worker of one pod: takes the pod's commands in order and answers each.
+//! The worker for one pod. It executes the pod's commands in order, and replies to each.
 
 mod application;
 
@@ -33,11 +33,11 @@ use crate::wasi::missing;
 use crate::wasi::stdio::Outputs;
 use crate::{container, open_files};
 
-/// Why there is no other pod where each would hold a file that the node needs for itself.
+/// The error for a new pod when the only file descriptors left are reserved for the node itself.
 const NO_FILES: &str = "the node has as many files open as it may but for those that it keeps for itself; \
     start it with a higher limit (ulimit -n)";
 
-/// A pod.
+/// Owns a pod's sandbox and containers.
 #[derive(Debug)]
 pub(crate) struct PodWorker {
     shared: Arc<Shared>,
@@ -67,7 +67,7 @@ impl PodWorker {
         self.sandbox.is_none() && self.containers.is_empty()
     }
 
-    /// Carries out one command. Only creating a container (which may compile) and removing wait for
+    /// Executes one command. Only creating a container, which may compile, and removals wait for
     /// anything.
     pub(crate) async fn carry_out(&mut self, command: RuntimeCommand) {
         match command {
@@ -94,7 +94,7 @@ impl PodWorker {
             RuntimeCommand::StopContainer(id) => self.end_container(id, Ending::Stop),
             RuntimeCommand::KillContainer(id) => self.end_container(id, Ending::Kill),
             RuntimeCommand::RemoveContainer(id) => self.remove_container(id).await,
-            // These are of no pod: the runtime answers them itself.
+            // These commands are not specific to a pod, so the runtime handles them itself.
             RuntimeCommand::ListExisting
             | RuntimeCommand::PullImage { .. }
             | RuntimeCommand::ListImages
@@ -122,8 +122,8 @@ impl PodWorker {
             Ok(dir) => {
                 let is_new = self.is_gone();
                 blocking(move || {
-                    // The guests from before a restart of the node have ended, and nothing would
-                    // count their roots.
+                    // Remove any root directories left from before a restart of the node. Their
+                    // guests are gone, so nothing would account for their disk usage.
                     let cleared = if is_new { dir.remove_roots() } else { Ok(()) };
                     cleared
                         .and_then(|()| dir.create())
@@ -150,6 +150,7 @@ impl PodWorker {
     }
 
     async fn remove_sandbox(&mut self) {
+        // Kill all containers before waiting for any, so that they terminate in parallel.
         for container in self.containers.values() {
             container.end(Ending::Kill);
         }
@@ -176,7 +177,7 @@ impl PodWorker {
     async fn write_volume(&mut self, volume: String, source: VolumeSource) {
         let name = volume.clone();
         self.node_files.note(&volume, &source);
-        // The pod has its counts as long as its sandbox.
+        // `usage` exists for exactly as long as the sandbox does.
         let result = match (self.node_files.usage.clone(), self.dir()) {
             (Some(usage), Ok(dir)) => match source {
                 VolumeSource::Image {
@@ -184,8 +185,8 @@ impl PodWorker {
                     policy,
                     logins,
                 } => {
-                    // In a task of its own: a registry is hostile input, and the node must hear of
-                    // a panic, too.
+                    // Pull in a separate task: a registry is untrusted input, and the node must get
+                    // a reply even if the pull panics.
                     let pulling = tokio::spawn(pull_volume(
                         Arc::clone(&self.shared),
                         dir,
@@ -235,7 +236,7 @@ impl PodWorker {
                 .set(name, value)
                 .map_err(|why| ContainerError::Create(format!("the annotation {name} {why}")))?;
         }
-        // A bound for each call needs code that counts instructions.
+        // A per-call fuel limit needs code that counts instructions, so turn metering on.
         spec.limits.fuel = spec.limits.fuel.or(calls.fuel.map(|_| u64::MAX));
         let mut account =
             Account::new(&spec.limits, &self.account, &shared.memory, &shared.slicing);
@@ -246,7 +247,7 @@ impl PodWorker {
         };
         if image.config.application.is_some() {
             let prepared = self.prepare(&spec, None).await?;
-            // Boxed, so that other containers have no room for it.
+            // Boxed, so that ordinary containers do not reserve space for this future.
             let container =
                 Box::pin(self.application(sandbox, &spec, &image, prepared, account, metering))
                     .await;
@@ -323,7 +324,7 @@ impl PodWorker {
         let preparing = blocking(move || {
             let files = image.as_ref().and_then(|image| images.files(image));
             let prepared = dir.prepare_from(files.as_deref(), &spec, &node_files);
-            // A removal at the same time could have left the copy incomplete.
+            // If the image was removed during the copy, the root may be incomplete.
             let is_gone =
                 image.is_some_and(|image| image.files.is_some() && images.files(&image).is_none());
             if is_gone {
@@ -346,8 +347,8 @@ impl PodWorker {
         let compiler = &self.shared.compiler;
         let interfaces = self.shared.compiler.interfaces();
         let on_delay = |delay| {
-            // A compilation takes no virtual time, and a seed must repeat its run whether or not
-            // the code was kept.
+            // Do not report delays under virtual time. Compiling takes no virtual time, and a seed
+            // must give the same run whether or not the code was cached.
             if self.shared.inline.is_none() {
                 let message = compiler.waiting_message(&spec.image, image.size, delay);
                 self.tell(RuntimeEvent::Compiling {
@@ -384,7 +385,7 @@ impl PodWorker {
         }
     }
 
-    /// The states of the interfaces that a program imports.
+    /// Creates the state for the interfaces that a program imports.
     async fn states(
         &self,
         program: &Program,
@@ -447,7 +448,7 @@ impl PodWorker {
             return self.tell(absent_exit(id));
         };
         match container.state() {
-            // The run tells its end itself.
+            // The container's task reports the exit itself.
             State::Running => container.end(ending),
             State::Ended(exit) => self.tell(RuntimeEvent::ContainerExited { id, exit }),
             State::Created => {
@@ -467,8 +468,8 @@ impl PodWorker {
     }
 }
 
-/// The arguments of a container's program. For an image with files, the first one names the
-/// program.
+/// Returns the arguments for a container's program. If the image has files, the first argument
+/// names the program.
 fn image_arguments(spec: &ContainerSpec, image: &Image) -> Result<Vec<String>, ContainerError> {
     let entrypoint = &image.config.entrypoint;
     let cmd = &image.config.cmd;
@@ -486,7 +487,7 @@ fn image_arguments(spec: &ContainerSpec, image: &Image) -> Result<Vec<String>, C
     Ok(arguments(spec, entrypoint, cmd))
 }
 
-/// Checks the files of an image, from which a container gets its root and its programs.
+/// Verifies an image's files, which supply a container's root and programs.
 async fn verify_files(shared: &Shared, image: &Image) -> Result<(), String> {
     if image.files.is_none() {
         return Ok(());
@@ -501,7 +502,8 @@ async fn verify_files(shared: &Shared, image: &Image) -> Result<(), String> {
     .await
 }
 
-/// The image with the digest of the program that a command names.
+/// Resolves a command to one of the image's programs, and returns the image with that program's
+/// digest.
 async fn chosen_program(
     shared: &Shared,
     image: Image,
@@ -523,8 +525,8 @@ async fn chosen_program(
     blocking(move || chosen().map_err(|error| format!("{:#}", wasmtime::Error::new(error)))).await
 }
 
-/// Unpacks an image into a volume, unless the pod has it already. The node's store keeps only
-/// images with a program, so each pod asks the registry.
+/// Unpacks an image into a volume, unless the pod already has it. The node's store keeps only
+/// images that contain a program, so each pod pulls from the registry.
 async fn pull_volume(
     shared: Arc<Shared>,
     dir: PodDir,
@@ -562,7 +564,7 @@ fn write_counted_volume(
         .map_err(|error| error.to_string())
 }
 
-/// Work on files, off the threads that answer.
+/// Runs file operations on a blocking thread.
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, String> + Send + 'static,
 ) -> Result<T, String> {

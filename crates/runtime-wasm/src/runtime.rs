@@ -41,33 +41,33 @@ use crate::wasi::offers::Calls;
 
 /// Threads for commands, connections and probes; guests have their own.
 const IO_THREADS: usize = 2;
-/// Threads for files, for each of the two thread pools.
+/// The maximum number of blocking threads for file operations, in each thread pool.
 const BLOCKING_THREADS_MAX: usize = 32;
-/// The most instances that may be asked for: their address space must fit into the 47 bits that a
-/// process has.
+/// The upper limit on `max_instances`. The instances' reservations must fit in a process's 47-bit
+/// address space.
 const MAX_INSTANCES: u32 = 10_000;
-/// The least and the most bytes of a guest's stack.
+/// The minimum and maximum size of a guest's stack, in bytes.
 const STACK_BYTES_MIN: usize = 256 << 10;
 const STACK_BYTES_MAX: usize = 256 << 20;
 
 /// The Wasm runtime.
 ///
-/// It starts threads of its own and needs no async runtime around it, unless it is placed inline.
-/// Dropping it ends every guest. The host is kept alive by the runtime; a host that owns the
-/// runtime should own it weakly, or neither will ever be dropped.
+/// It starts its own threads and needs no surrounding async runtime, unless it runs inline.
+/// Dropping it terminates every guest. The runtime keeps its host alive, so a host should hold the
+/// runtime through a weak reference, or neither will ever be dropped.
 pub struct WasmRuntime {
     shared: Arc<Shared>,
     pods: Pods,
-    /// The runtime's own thread pools: for IO, for services, and for other guests. `None`: it runs
-    /// inline.
+    /// The runtime's thread pools for I/O, services and other guests. `None` if it runs inline.
     threads: Option<[tokio::runtime::Runtime; 3]>,
-    /// The folder of a state that is not kept: it goes here, not with the last task that still
-    /// looks at it.
+    /// The temporary state directory, if any. It is owned here so that it is deleted with the
+    /// runtime, not with the last task that uses it.
     temporary: Option<tempfile::TempDir>,
 }
 
-/// The queues of the pods' workers. They are bounded by the agent, which waits for answers before
-/// it asks again. Commands are boxed, because even an empty queue has room for 32 of them.
+/// The queues of the pods' workers. They can be unbounded because the agent waits for replies
+/// before it sends more. Commands are boxed, because even an empty queue allocates space for 32 of
+/// them.
 type Pods = Arc<Mutex<BTreeMap<Uid, mpsc::UnboundedSender<Box<RuntimeCommand>>>>>;
 
 impl fmt::Debug for WasmRuntime {
@@ -79,7 +79,7 @@ impl fmt::Debug for WasmRuntime {
 }
 
 impl WasmRuntime {
-    /// Opens the state and starts the threads. This reads files; it compiles nothing.
+    /// Opens the state directory and starts the threads. This reads files, but compiles nothing.
     pub fn new(options: WasmOptions, host: Arc<dyn RuntimeHost>) -> Result<Arc<Self>, Error> {
         let stack = usize::try_from(options.stack_bytes).ok();
         let stack = stack.filter(|bytes| (STACK_BYTES_MIN..=STACK_BYTES_MAX).contains(bytes));
@@ -156,7 +156,8 @@ impl WasmRuntime {
             builtin_names: options.builtin_names,
             imports: Mutex::default(),
         });
-        // The first container finds the engine ready; every container reports an engine's failure.
+        // Create the engine now, so that the first container finds it ready. A failure can be
+        // ignored here, because every container will report it.
         io.spawn_blocking(move || drop(engines.flavor(slicing.metering(), Calls::Single)));
         Ok(Arc::new(Self {
             shared,
@@ -166,8 +167,8 @@ impl WasmRuntime {
         }))
     }
 
-    /// The folder of the images and the pods' files, which is a temporary one unless the options
-    /// name it.
+    /// Returns the directory that holds the images and the pods' files. It is temporary unless the
+    /// options specify one.
     pub fn state_dir(&self) -> &Path {
         self.shared
             .pods_dir
@@ -175,11 +176,12 @@ impl WasmRuntime {
             .unwrap_or(&self.shared.pods_dir)
     }
 
-    /// Takes an image into the store: a module or a component, binary or text, or an archive of a
-    /// WebAssembly image. It may be used at once. A large image starts to compile now.
+    /// Imports an image into the store. `bytes` may be a module or component in binary or text
+    /// format, or an archive of a WebAssembly image. The image can be used immediately, and a large
+    /// one starts compiling right away.
     ///
-    /// Waits for the disk. Fails on an invalid name, on bytes that are not WebAssembly, and beyond
-    /// [`IMAGE_SIZE_MAX`](coracle_images::IMAGE_SIZE_MAX).
+    /// This blocks on disk I/O. It fails if the name is invalid, the bytes are not WebAssembly, or
+    /// they exceed [`IMAGE_SIZE_MAX`](coracle_images::IMAGE_SIZE_MAX).
     pub fn import(&self, name: &str, bytes: &[u8]) -> Result<Image, coracle_images::Error> {
         let replaced = canonical_image_name(name)
             .ok()
@@ -189,6 +191,7 @@ impl WasmRuntime {
                 self.shared.compile_ahead(image.clone());
             }
         });
+        // Delete the code of the replaced image, unless the store still has its digest.
         if let Some(replaced) =
             replaced.filter(|replaced| !self.shared.images.knows(&replaced.digest))
         {
@@ -198,7 +201,7 @@ impl WasmRuntime {
         imported
     }
 
-    /// The interfaces of host programs that the images import, unless that needs the disk.
+    /// Returns the host interfaces that the images import, or `None` if finding out needs disk I/O.
     /// [`RuntimeEvent::ImageImports`] reports them later.
     pub fn builtin_imports(&self) -> Option<ImageImports> {
         self.shared
@@ -208,13 +211,13 @@ impl WasmRuntime {
             .then(|| self.shared.image_imports(|all| all))
     }
 
-    /// The running container of a pod that takes calls: the one of this name, or the pod's only
-    /// library.
+    /// Finds a running library container in a pod: the one with this name or, without a name, the
+    /// pod's only library.
     ///
     /// # Errors
     ///
-    /// A refusal while no such container runs, and a final error if the choice is wrong or
-    /// ambiguous.
+    /// Returns [`Attempt::Refused`] while no such container is running, and a permanent error if
+    /// the choice is invalid or ambiguous.
     pub fn library<T>(
         &self,
         pod: &Uid,
@@ -223,7 +226,7 @@ impl WasmRuntime {
         LibraryContainer::find(&self.shared, pod, container)
     }
 
-    /// Whether it has an image of this name, imported or built in.
+    /// Returns whether an imported or built-in image has this name.
     pub fn has(&self, name: &str) -> bool {
         canonical_image_name(name).is_ok_and(|name| self.shared.images.find(&name).is_some())
     }
@@ -233,19 +236,19 @@ impl WasmRuntime {
         &self.shared.images
     }
 
-    /// The imported images, by name. Built-in ones are not among them.
+    /// Lists the imported images by name, excluding built-in ones.
     pub fn list(&self) -> Vec<Image> {
         self.shared.images.list()
     }
 
-    /// The details of an image, fetched and built-in ones included; `None`: there is none of this
-    /// name.
+    /// Returns the details of any image, including pulled and built-in ones, or `None` if no image
+    /// has this name.
     pub fn inspect(&self, name: &str) -> Result<Option<ImageDetails>, coracle_images::Error> {
         self.shared.compiler.inspect(name)
     }
 
-    /// Takes an image out of the store; `false` if it is not there. Containers that run keep
-    /// running.
+    /// Removes an image from the store, and returns whether it was there. Running containers are
+    /// not affected.
     pub fn remove(&self, name: &str) -> Result<bool, coracle_images::Error> {
         let before = self.list();
         let removed = self.shared.images.remove(name)?;
@@ -264,16 +267,18 @@ impl WasmRuntime {
         self.shared.host.event(event);
     }
 
-    /// Hands a command to its pod's worker, which is started with the sandbox and ends when the pod
-    /// is gone.
+    /// Sends a command to its pod's worker. The worker starts with the sandbox, and exits when the
+    /// pod is gone.
     fn dispatch(&self, pod: Uid, command: RuntimeCommand) {
+        // `RemoveSandbox` also starts a worker, because the pod's directory may exist without one.
         let starts = matches!(
             command,
             RuntimeCommand::CreateSandbox(_) | RuntimeCommand::RemoveSandbox(_)
         );
         let mut pods = self.pods.lock().unwrap_or_else(PoisonError::into_inner);
         match pods.entry(pod) {
-            // A worker takes itself out under the same lock: a queue that is here is served.
+            // A worker removes its queue under this same lock, so any queue in the map is still
+            // being served.
             Entry::Occupied(queue) => drop(queue.get().send(Box::new(command))),
             Entry::Vacant(vacant) if starts => {
                 let uid = vacant.key().clone();
@@ -302,7 +307,7 @@ async fn work(
     mut queue: mpsc::UnboundedReceiver<Box<RuntimeCommand>>,
 ) {
     while let Some(command) = queue.recv().await {
-        // Boxed, so that an idle pod keeps no room for the state of a command.
+        // Boxed, so that an idle pod does not reserve space for a command's future.
         Box::pin(worker.carry_out(*command)).await;
         let mut pods = pods.lock().unwrap_or_else(PoisonError::into_inner);
         if worker.is_gone() && queue.is_empty() {
@@ -312,7 +317,7 @@ async fn work(
     }
 }
 
-/// The runtime that this is called in, if its clock is the only one there.
+/// Returns the caller's tokio runtime, which must be a `current_thread` runtime.
 fn callers_runtime() -> Result<Handle, Error> {
     let handle = Handle::try_current().ok();
     handle
@@ -320,11 +325,11 @@ fn callers_runtime() -> Result<Handle, Error> {
         .ok_or(Error::NotInline)
 }
 
-/// The folder for files while they are fetched: on the same file system as the images. Leftovers of
-/// a dead process are garbage.
+/// Prepares the directory for downloads in progress, on the same file system as the images.
+/// Anything that a previous process left there is deleted.
 fn fetch_dir(state: &Path) -> Result<PathBuf, Error> {
     let dir = state.join("fetching");
-    // The folder itself stays, because a full disk could not create it again.
+    // Empty the directory rather than recreate it, which could fail on a full disk.
     folders::create_private_dir(&dir).map_err(Error::io("create", &dir))?;
     let remove = |entry: std::fs::DirEntry| {
         if entry.file_type()?.is_dir() {
@@ -339,7 +344,7 @@ fn fetch_dir(state: &Path) -> Result<PathBuf, Error> {
     Ok(dir)
 }
 
-/// The folder of the state: the given one, or one that goes with the runtime.
+/// Creates the given state directory or, without one, a temporary directory.
 fn state(dir: Option<PathBuf>) -> Result<(PathBuf, Option<tempfile::TempDir>), Error> {
     if let Some(dir) = dir {
         folders::create_private_dir(&dir).map_err(Error::io("create", &dir))?;
@@ -375,7 +380,7 @@ fn threads(guest_threads: usize) -> std::io::Result<[tokio::runtime::Runtime; 3]
 impl Runtime for WasmRuntime {
     fn command(&self, command: RuntimeCommand) {
         match command {
-            // A Wasm container ends with the process that ran it: nothing is there from before.
+            // Wasm containers do not outlive their process, so none exist from an earlier run.
             RuntimeCommand::ListExisting => self.tell(RuntimeEvent::Existing(Vec::new())),
             RuntimeCommand::PullImage {
                 pull,
@@ -392,8 +397,8 @@ impl Runtime for WasmRuntime {
                         policy,
                         logins,
                     };
-                    // In a task of its own: a registry is hostile input, and the node must hear of
-                    // a panic, too.
+                    // Pull in a separate task: a registry is untrusted input, and the node must get
+                    // a reply even if the pull panics.
                     let pulling = Arc::clone(&shared);
                     let pulled = tokio::spawn(async move { pulling.pull(request).await }).await;
                     let result = pulled.unwrap_or_else(|error| {
@@ -431,7 +436,8 @@ impl Runtime for WasmRuntime {
                 self.tell(RuntimeEvent::StorageMeasured { pod, used });
             }
             RuntimeCommand::MeasureClaims { pod, folders } => {
-                // A pod of containers has no counts here, so its claims are walked.
+                // A pod of another runtime has no usage counters here, so its claims are measured
+                // by walking them.
                 let usage = self
                     .shared
                     .disk_usage()
@@ -534,8 +540,7 @@ impl Drop for WasmRuntime {
         self.shared.network.close();
         self.shared.slicing.close();
         self.shared.io.end();
-        // Not a plain drop: that waits for the threads, and panics where the owner is itself
-        // asynchronous.
+        // Dropping a tokio runtime normally waits for its threads, and panics in an async context.
         if let Some([io, services, guests]) = self.threads.take() {
             shutdown::after_guests(
                 [guests, services],

@@ -29,11 +29,11 @@ use crate::wasi::offers;
 pub(crate) struct Shared {
     pub(crate) host: Arc<dyn RuntimeHost>,
     pub(crate) images: Arc<ImageStore>,
-    /// `None`: nothing is fetched.
+    /// `None` if the runtime never pulls images.
     pub(crate) fetcher: Option<Fetcher>,
     pub(crate) compiler: Arc<Compiler>,
     pub(crate) slicing: Slicing,
-    /// `None`: guests have the machine's clocks and the operating system's randomness.
+    /// `None` if guests use the machine's clocks and the operating system's randomness.
     pub(crate) inline: Option<Inline>,
     /// Threads that run services: their connections and instances.
     pub(crate) services: Spawner,
@@ -41,26 +41,26 @@ pub(crate) struct Shared {
     pub(crate) guests: Spawner,
     /// Threads for everything else: commands, connections, probes, compiling.
     pub(crate) io: Spawner,
-    /// One permit an instance.
+    /// One permit per instance.
     pub(crate) instances: Arc<Permits>,
     pub(crate) memory: Arc<NodeMemory>,
     pub(crate) network: Arc<Network>,
-    /// The folder of the pods' folders.
+    /// The parent of the pods' directories.
     pub(crate) pods_dir: PathBuf,
-    /// The disk usage of the pods with a sandbox. It is read here, because a pod's worker may be
-    /// busy.
+    /// The disk usage of each pod that has a sandbox. It is kept here so that it can be read while
+    /// the pod's worker is busy.
     pub(crate) disk_usage: Mutex<BTreeMap<Uid, Arc<PodUsage>>>,
     /// The running containers, for usage reports and for sessions.
     pub(crate) running: Mutex<BTreeMap<ContainerId, Arc<Container>>>,
     /// The canonical names of the built-in images.
     pub(crate) builtin_names: Vec<String>,
-    /// The interfaces of host programs that the stored images import, by digest. The lock also
-    /// orders the reports.
+    /// The host interfaces that each stored image imports, by digest. The lock also keeps the
+    /// reports in order.
     pub(crate) imports: Mutex<BTreeMap<String, Vec<String>>>,
 }
 
 impl Shared {
-    /// Looks an image up or fetches it, and has it compiled in the meantime.
+    /// Looks up or pulls an image, and starts compiling it in the background.
     pub(crate) async fn pull(
         self: &Arc<Self>,
         request: PullRequest,
@@ -74,7 +74,7 @@ impl Shared {
         let found = {
             let shared = Arc::clone(self);
             let image = image.clone();
-            // A built-in image is translated and digested when it is first asked for.
+            // This may block, because a built-in image is translated and hashed on first use.
             let looked =
                 tokio::task::spawn_blocking(move || look_up(&shared.images, &image, policy)).await;
             looked.unwrap_or_else(|error| {
@@ -92,7 +92,8 @@ impl Shared {
                 damage: Some(damage),
                 ..
             }) => {
-                // A registry may have an unrelated image of an imported one's name.
+                // Never replace a corrupt imported image by pulling, because the registry may have
+                // an unrelated image with the same name.
                 if image.manifest.is_none() || policy == PullPolicy::Never {
                     return Err(ImageError::Pull(format!("{damage}; {IMPORT_AGAIN}")));
                 }
@@ -101,6 +102,7 @@ impl Shared {
                     damage,
                     "the node pulls a damaged image again"
                 );
+                // Treat the image as missing, so that it is pulled below.
                 Err(ImageError::Pull(damage))
             }
             Err(error) => Err(error),
@@ -127,8 +129,7 @@ impl Shared {
         Ok(info)
     }
 
-    /// Passes the interfaces of host programs that the images import to `then`. It reads each new
-    /// image once.
+    /// Calls `then` with the host interfaces that the images import. Each image is read only once.
     pub(crate) fn image_imports<T>(&self, then: impl FnOnce(ImageImports) -> T) -> T {
         let mut known = self.imports.lock().unwrap_or_else(PoisonError::into_inner);
         let builtin = self
@@ -147,8 +148,8 @@ impl Shared {
             let imports = match known.entry(image.digest.clone()) {
                 Entry::Occupied(imports) => imports.into_mut(),
                 Entry::Vacant(unknown) => {
-                    // The next report reads a damaged image again, because it may be replaced by
-                    // then.
+                    // Do not cache anything for a corrupt image, because it may have been replaced
+                    // by the next report.
                     let Ok(bytes) = self.images.contents(&image.digest) else {
                         continue;
                     };
@@ -173,12 +174,13 @@ impl Shared {
         });
     }
 
-    /// The disk usage and the removable images. First it removes the compiled code of images that
-    /// are gone.
+    /// Returns the disk usage and the images that can be removed. It first deletes the compiled
+    /// code of images that are gone.
     pub(crate) fn stored(&self) -> (DiskUse, Vec<StoredImage>) {
         self.compiler.forget_orphans();
         let mut images: BTreeMap<String, u64> = BTreeMap::new();
         for (name, image) in self.images.named() {
+            // Only a pulled image can be removed. For an imported one, only its code can be freed.
             let fetched = if image.manifest.is_some() {
                 image.stored_size()
             } else {
@@ -194,8 +196,8 @@ impl Shared {
         (disk_use(&self.pods_dir), images)
     }
 
-    /// Removes every name of a fetched image, and its compiled code with the last. An imported
-    /// image loses only its code.
+    /// Removes all names of a pulled image, and its compiled code once no name refers to it. For an
+    /// imported image, only the code is removed. Returns the bytes freed.
     pub(crate) fn remove_image(&self, id: &str) -> Result<u64, String> {
         let names: Vec<(String, Image)> = self
             .images
@@ -225,11 +227,11 @@ impl Shared {
         Ok(freed)
     }
 
-    /// The container that comes next needs the program: compiling starts before it is asked for.
+    /// Starts compiling an image before the container that needs it is created.
     pub(crate) fn compile_ahead(self: &Arc<Self>, image: Image) {
         let shared = Arc::clone(self);
         self.io.spawn(async move {
-            // What is wrong with the image is told when a container is created from it.
+            // Any error is reported later, when a container is created from the image.
             let _ = shared
                 .compiler
                 .program(&image, shared.slicing.metering(), |_| ())
@@ -254,7 +256,7 @@ impl Shared {
         self.running.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The running instance of a container.
+    /// Returns the latest running instance of a container.
     pub(crate) fn running_container(&self, pod: &Uid, name: &str) -> Option<Arc<Container>> {
         let first = ContainerId {
             pod: pod.clone(),
@@ -294,7 +296,7 @@ impl Shared {
     }
 }
 
-/// An image that is asked for.
+/// A request to pull an image.
 #[derive(Debug)]
 pub(crate) struct PullRequest {
     pub(crate) pull: PullId,
@@ -303,7 +305,7 @@ pub(crate) struct PullRequest {
     pub(crate) logins: Vec<Login>,
 }
 
-/// The file system that a folder is on.
+/// Measures the file system that contains `dir`.
 fn disk_use(dir: &Path) -> DiskUse {
     match coracle_os::disk::space(dir) {
         Ok(space) => DiskUse {
@@ -317,7 +319,7 @@ fn disk_use(dir: &Path) -> DiskUse {
     }
 }
 
-/// An image that the node's store has.
+/// An image in the node's store.
 struct Stored {
     image: Image,
     info: ImageInfo,
@@ -325,7 +327,7 @@ struct Stored {
     damage: Option<String>,
 }
 
-/// An image of the node's own store: nothing is fetched.
+/// Looks up and verifies an image in the node's store, without pulling it.
 fn look_up(images: &ImageStore, image: &str, policy: PullPolicy) -> Result<Stored, ImageError> {
     let canonical =
         canonical_image_name(image).map_err(|reason| ImageError::InvalidName(reason.to_owned()))?;

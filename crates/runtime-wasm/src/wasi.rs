@@ -1,4 +1,4 @@
-//! What guests can import: WASI's files, sockets and streams, and the interfaces of the host.
+//! The imports available to guests: WASI's files, sockets and streams, and the host's interfaces.
 
 pub(crate) mod allowed_hosts;
 pub(crate) mod builtin;

@@ -1,4 +1,4 @@
-//! The image types of the runtime port: pull policies, credentials and results.
+//! The image types of the runtime interface: pull policies, credentials and results.
 
 use std::fmt;
 
@@ -6,23 +6,23 @@ use serde::{Deserialize, Serialize};
 
 use super::RuntimeKind;
 
-/// Which pull an answer belongs to; chosen by the agent, never used twice.
+/// Matches a result to its pull. The agent chooses the ID and never reuses it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct PullId(pub u64);
 
 /// `imagePullPolicy`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum PullPolicy {
-    /// Ask the registry whether there is a newer one.
+    /// Always ask the registry for the current image.
     Always,
-    /// Fetch only a missing image.
+    /// Pull only if the image is missing.
     IfNotPresent,
-    /// Never fetch.
+    /// Never pull.
     Never,
 }
 
 impl PullPolicy {
-    /// Reads a policy, with the API server's default for the image where it is absent.
+    /// Parses a policy. If there is none, uses the API server's default for the image.
     pub fn of(text: Option<&str>, image: &str) -> Self {
         let last = image.rsplit('/').next().unwrap_or(image);
         let floats =
@@ -36,20 +36,19 @@ impl PullPolicy {
     }
 }
 
-/// A user of a registry.
+/// Credentials for a registry.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Login {
-    /// The name.
     pub username: String,
-    /// The password, or a token that stands for one.
+    /// The password, or a token used in its place.
     pub password: String,
 }
 
 impl Login {
-    /// Docker's user name for a login with an identity token instead of a password.
+    /// The username that Docker uses for a login with an identity token instead of a password.
     pub const TOKEN_USER: &str = "<token>";
 
-    /// A user with an identity token.
+    /// Creates a login from an identity token.
     pub fn of_token(token: String) -> Self {
         Self {
             username: Self::TOKEN_USER.to_owned(),
@@ -57,13 +56,13 @@ impl Login {
         }
     }
 
-    /// The identity token, if the login has one.
+    /// Returns the identity token, if the login has one.
     pub fn identity_token(&self) -> Option<&str> {
         (self.username == Self::TOKEN_USER).then_some(self.password.as_str())
     }
 }
 
-/// Commands may be logged; passwords may not.
+/// Omits the password, because commands may be logged.
 impl fmt::Debug for Login {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Login")
@@ -75,28 +74,26 @@ impl fmt::Debug for Login {
 /// An image in the node's store.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageInfo {
-    /// The name and digest, as `status.containerStatuses[].imageID` shows it.
+    /// The name and digest, as shown in `status.containerStatuses[].imageID`.
     pub id: String,
-    /// Its size in bytes.
+    /// The size in bytes.
     pub size: u64,
-    /// Whether it was there already.
+    /// Whether the image was already present.
     pub present: bool,
-    /// How long fetching took, in milliseconds; zero when it was there.
+    /// The duration of the pull in milliseconds, or zero if the image was present.
     pub pull_millis: u64,
-    /// How long it took with waiting for other pulls to end, in milliseconds; zero when it was
-    /// there.
+    /// Like `pull_millis`, but including the time spent waiting for other pulls.
     #[serde(default)]
     pub waited_millis: u64,
     /// The image's runtime, which applies if the pod names none.
     pub runtime: RuntimeKind,
-    /// The user that it runs as where the pod says none, as the image names it (`1000`, `web:web`);
-    /// empty: root.
+    /// The image's default user, such as `1000` or `web:web`. Empty means root.
     #[serde(default)]
     pub user: String,
 }
 
 impl ImageInfo {
-    /// A WebAssembly image that was there already.
+    /// Describes a WebAssembly image that was already present.
     pub fn present(id: impl Into<String>, size: u64) -> Self {
         Self {
             id: id.into(),
@@ -113,19 +110,19 @@ impl ImageInfo {
 /// Why a pull failed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ImageError {
-    /// The name is no image reference: `InvalidImageName`.
+    /// The name is not a valid image reference (`InvalidImageName`).
     InvalidName(String),
-    /// The image is absent and may not be fetched: `ErrImageNeverPull`.
+    /// The image is missing and the policy forbids pulling it (`ErrImageNeverPull`).
     NeverPull,
-    /// It could not be fetched: `ErrImagePull`, then `ImagePullBackOff`.
+    /// The pull failed (`ErrImagePull`, then `ImagePullBackOff`).
     Pull(String),
-    /// The image exists but needs another runtime. If no runtime is left to ask, this counts as
-    /// [`Self::Pull`].
+    /// The image exists but needs another runtime. If there is no other runtime to try, this counts
+    /// as [`Self::Pull`].
     OtherKind(RuntimeKind, String),
 }
 
 impl ImageError {
-    /// The failure as a sentence about an image.
+    /// Formats the error as a message about `image`.
     pub fn sentence(self, image: &str) -> String {
         match self {
             Self::NeverPull => format!("image {image:?} is not present with pull policy of Never"),
@@ -135,7 +132,7 @@ impl ImageError {
         }
     }
 
-    /// The error for a WebAssembly image that is not in the node's store, where nothing fetches it.
+    /// Returns the error for a WebAssembly image that is missing from a node that cannot pull it.
     pub fn not_stored(image: &str, policy: PullPolicy) -> Self {
         match policy {
             PullPolicy::Never => Self::NeverPull,
@@ -146,12 +143,12 @@ impl ImageError {
     }
 }
 
-/// An image that a node holds, for image collection.
+/// An image on the node, as seen by image garbage collection.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredImage {
-    /// The id, as in [`ImageInfo::id`] and [`super::RuntimeCommand::RemoveImage`].
+    /// The ID, as in [`ImageInfo::id`] and [`super::RuntimeCommand::RemoveImage`].
     pub id: String,
-    /// The bytes that its removal frees.
+    /// The number of bytes that removing the image frees.
     pub size: u64,
 }
 

@@ -1,19 +1,19 @@
-//! Image references: which names are valid, and the one canonical spelling of each.
+//! Validates image references and converts them to their canonical form.
 //!
 //! The rules are those of Docker's `reference` package: `web` means `docker.io/library/web:latest`.
 
-/// The registry of a name that says none.
+/// The registry for a name that does not specify one.
 const DEFAULT_DOMAIN: &str = "docker.io";
-/// The folder of a one-part name at the default registry.
+/// The namespace of a single-component name in the default registry.
 const DEFAULT_FOLDER: &str = "library";
-/// The tag of a name that says neither tag nor digest.
+/// The tag for a name with neither a tag nor a digest.
 const DEFAULT_TAG: &str = "latest";
-/// The longest repository, domain included.
+/// The maximum length of a repository, including its domain.
 const REPOSITORY_LENGTH_MAX: usize = 255;
-/// The longest tag.
+/// The maximum length of a tag.
 const TAG_LENGTH_MAX: usize = 128;
 
-/// The canonical spelling of an image reference, or its defect in Docker's words.
+/// Returns the canonical form of an image reference, or Docker's error message if it is invalid.
 ///
 /// # Examples
 ///
@@ -70,23 +70,23 @@ pub fn canonical_image_name(name: &str) -> Result<String, &'static str> {
     ))
 }
 
-/// The `imageID` of an image under a canonical name: the repository, and the digest by which its
-/// registry knows the image.
+/// Builds an `imageID` from a canonical name's repository and the image's digest in the registry.
 pub fn image_id(canonical: &str, digest: &str) -> String {
     format!("{}@{digest}", repository_of(canonical))
 }
 
-/// An image's name without its tag and its digest.
+/// Strips the tag and digest from an image name.
 pub fn repository_of(image: &str) -> &str {
     let name = image.split('@').next().unwrap_or(image);
+    // A colon followed by a slash belongs to the registry's port, not to a tag.
     match name.rsplit_once(':') {
         Some((repository, tag)) if !tag.contains('/') => repository,
         _ => name,
     }
 }
 
-/// Whether the first part of a name is a registry: it has a dot or a port, or is `localhost`, or
-/// has upper-case letters.
+/// Returns whether the first component of a name is a registry: it is `localhost`, or contains a
+/// dot, a port or an uppercase letter.
 fn is_domain(part: &str) -> bool {
     part == "localhost" || part.contains(['.', ':']) || part.chars().any(|c| c.is_ascii_uppercase())
 }
@@ -102,7 +102,8 @@ fn is_host(domain: &str) -> bool {
     host.split('.').all(label) && !port.is_empty() && port.bytes().all(|b| b.is_ascii_digit())
 }
 
-/// Lower-case letters and digits, with single dots, one or two underscores, or dashes between them.
+/// Returns whether a path component is valid: lowercase letters and digits, separated by one dot,
+/// one or two underscores, or any number of dashes.
 fn is_component(part: &str) -> bool {
     let alphanumeric = |b: &u8| b.is_ascii_lowercase() || b.is_ascii_digit();
     let bytes = part.as_bytes();

@@ -1,40 +1,40 @@
-//! The calls and answers of the guests' key-value store: plain data, carried by the host.
+//! The calls and responses of the guests' key-value store. They are plain data that the host passes
+//! on.
 
 use std::pin::Pin;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-/// A call of one bucket.
+/// An operation on one bucket.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum KeyValueCall {
-    /// Whether there is such a bucket for the pod: [`KeyValueAnswer::Done`].
+    /// Checks that the pod has this bucket. Returns [`KeyValueAnswer::Done`].
     Open,
-    /// The values of these keys, in this order: [`KeyValueAnswer::Values`].
+    /// Reads these keys. Returns [`KeyValueAnswer::Values`] in the same order.
     Get(Vec<String>),
-    /// Writes all of them or none: [`KeyValueAnswer::Done`]. Of a key that is there twice the last
-    /// counts.
+    /// Writes all pairs atomically. If a key appears twice, the last value wins. Returns
+    /// [`KeyValueAnswer::Done`].
     Set(Vec<(String, Bytes)>),
-    /// Removes the keys and ignores missing ones: [`KeyValueAnswer::Done`].
+    /// Removes the keys, ignoring missing ones. Returns [`KeyValueAnswer::Done`].
     Delete(Vec<String>),
-    /// The next keys behind a cursor that an earlier answer gave: [`KeyValueAnswer::Keys`].
+    /// Lists one page of keys. Returns [`KeyValueAnswer::Keys`].
     Keys {
-        /// The cursor; `None`: from the first on.
+        /// The cursor from an earlier response, or `None` for the first page.
         after: Option<u64>,
     },
-    /// Adds to the stored decimal number, or to 0. [`KeyValueAnswer::Number`] has the sum.
+    /// Adds to the stored decimal number, which defaults to 0. Returns the sum as
+    /// [`KeyValueAnswer::Number`].
     Increment {
-        /// The key.
         key: String,
         /// The amount to add. The sum must fit the same type.
         delta: i64,
     },
-    /// Writes a key only if it has the expected value: [`KeyValueAnswer::Done`]. Otherwise
-    /// [`KeyValueAnswer::Values`] has its value.
+    /// Writes a key only if it has the expected value. Returns [`KeyValueAnswer::Done`], or
+    /// [`KeyValueAnswer::Values`] with the current value on a mismatch.
     Swap {
-        /// The key.
         key: String,
-        /// `None`: the key must be absent.
+        /// The expected value, or `None` if the key must be absent.
         expected: Option<Bytes>,
         /// The new value.
         value: Bytes,
@@ -46,26 +46,26 @@ pub enum KeyValueCall {
 pub enum KeyValueAnswer {
     /// The write is durable.
     Done,
-    /// A value for each key that was asked for; `None`: it is not there.
+    /// A value for each requested key, or `None` if the key is missing.
     Values(Vec<Option<Bytes>>),
-    /// Some of the keys.
+    /// One page of keys.
     Keys {
-        /// In no particular order.
+        /// The keys, in no particular order.
         keys: Vec<String>,
-        /// Where the next are; `None`: there are no more.
+        /// The cursor of the next page, or `None` if this is the last one.
         next: Option<u64>,
     },
-    /// The number.
+    /// The result of an increment.
     Number(i64),
 }
 
 /// Why a call failed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum KeyValueError {
-    /// There cannot be a bucket of this name.
+    /// No bucket can have this name.
     #[error("no such store")]
     NoSuchStore,
-    /// The pod may not use it.
+    /// The pod may not use the bucket.
     #[error("access denied")]
     AccessDenied,
     /// Any other failure, with the message for the guest.
@@ -73,9 +73,10 @@ pub enum KeyValueError {
     Other(String),
 }
 
-/// Each of these takes the answer that belongs to a call. Another answer is an error of the host.
+/// Each method unwraps the response to one kind of call. Any other response is a bug in the host,
+/// and yields an error.
 impl KeyValueAnswer {
-    /// The answer of `Open`, `Set` and `Delete`.
+    /// Unwraps the response to `Open`, `Set` or `Delete`.
     pub fn done(self) -> Result<(), KeyValueError> {
         if self == Self::Done {
             Ok(())
@@ -84,7 +85,7 @@ impl KeyValueAnswer {
         }
     }
 
-    /// The answer of `Get`.
+    /// Unwraps the response to `Get`.
     pub fn values(self) -> Result<Vec<Option<Bytes>>, KeyValueError> {
         if let Self::Values(values) = self {
             Ok(values)
@@ -93,14 +94,14 @@ impl KeyValueAnswer {
         }
     }
 
-    /// The answer of `Get` for one key, and of a `Swap` that did not write.
+    /// Unwraps the response to a single-key `Get`, or to a `Swap` that did not write.
     pub fn value(self) -> Result<Option<Bytes>, KeyValueError> {
         <[_; 1]>::try_from(self.values()?)
             .map(|[value]| value)
             .map_err(|_| unexpected())
     }
 
-    /// The answer of `Keys`: some keys, and the cursor of the next ones.
+    /// Unwraps the response to `Keys`: a page of keys and the cursor of the next page.
     pub fn page(self) -> Result<(Vec<String>, Option<u64>), KeyValueError> {
         if let Self::Keys { keys, next } = self {
             Ok((keys, next))
@@ -109,7 +110,7 @@ impl KeyValueAnswer {
         }
     }
 
-    /// The answer of `Increment`.
+    /// Unwraps the response to `Increment`.
     pub fn number(self) -> Result<i64, KeyValueError> {
         if let Self::Number(number) = self {
             Ok(number)
@@ -123,6 +124,6 @@ fn unexpected() -> KeyValueError {
     KeyValueError::Other("the key-value store gave another answer than it was asked for".into())
 }
 
-/// A call that is being answered.
+/// A future that resolves to the response to a call.
 pub type KeyValueAnswering =
     Pin<Box<dyn Future<Output = Result<KeyValueAnswer, KeyValueError>> + Send>>;

@@ -1,9 +1,9 @@
 //! The contract between a node and its container runtimes: the [`Runtime`] trait, its commands and
 //! events, byte streams, and image names.
 //!
-//! The control half is plain, serializable data. A runtime has no policy and never sleeps to wait
-//! for something: restart policy, back-off, probes, pull policy and phases are decided in the
-//! agent. The streams half (attach, exec, port) carries bytes that never pass through the agent.
+//! Commands and events are plain, serializable data. A runtime has no policy and never sleeps to
+//! wait for something: the agent decides on restarts, backoff, probes, pulls and phases. Streams
+//! (attach, exec and ports) carry bytes that never pass through the agent.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -41,25 +41,23 @@ pub use spec::{
 };
 pub use storage::{ClaimsUse, Footprint, GUEST_ROOT_BYTES_MAX, StorageLimits, StorageUse};
 
-/// The annotation in which a Node lists its host's functions: their canonical image names,
-/// separated by commas.
+/// The Node annotation that lists the host's functions, as comma-separated canonical image names.
 pub const FUNCTIONS_ANNOTATION: &str = "coracle.dev/functions";
 
-/// With a Service's name, the label of the Nodes whose host has that service.
+/// The prefix of the label on Nodes whose host provides a service. The Service's name is appended.
 pub const HOST_SERVICE_LABEL: &str = "service.coracle.dev/";
 
-/// Which instance of which container of which pod. A restarted container is another instance.
+/// Identifies one instance of a pod's container. Every restart creates a new instance.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ContainerId {
-    /// The pod's uid.
     pub pod: Uid,
-    /// The container's name in the pod (init containers included: names are unique in a pod).
+    /// The container's name, which is unique within the pod, including among init containers.
     pub container: String,
-    /// The instance: 0 for the first, one more at each creation.
+    /// The instance number, which starts at 0 and increases each time the container is created.
     pub instance: u32,
 }
 
-/// `<pod uid>/<container>/<instance>`.
+/// Formats as `<pod uid>/<container>/<instance>`.
 impl fmt::Display for ContainerId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{}/{}", self.pod, self.container, self.instance)
@@ -69,134 +67,114 @@ impl fmt::Display for ContainerId {
 /// The action of a probe.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ProbeAction {
-    /// An HTTP GET; success is a status from 200 to 399.
+    /// An HTTP GET, which succeeds with a status from 200 to 399.
     Http {
         /// The host to connect to instead of the pod's address.
         host: Option<String>,
-        /// The port.
         port: u16,
         /// The path with its query.
         path: String,
-        /// Whether to speak TLS (certificates are not checked).
+        /// Whether to use TLS. Certificates are not verified.
         https: bool,
         /// Headers to send.
         headers: Vec<(String, String)>,
     },
-    /// A TCP connection that opens.
+    /// A TCP check, which succeeds if the connection opens.
     Tcp {
         /// The host to connect to instead of the pod's address.
         host: Option<String>,
-        /// The port.
         port: u16,
     },
     /// A gRPC health check.
-    Grpc {
-        /// The port.
-        port: u16,
-        /// The service name.
-        service: String,
-    },
-    /// A command in the container; success is exit code 0.
-    Exec {
-        /// The command.
-        command: Vec<String>,
-    },
+    Grpc { port: u16, service: String },
+    /// A command in the container, which succeeds with exit code 0.
+    Exec { command: Vec<String> },
 }
 
 /// The result of a probe.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ProbeResult {
-    /// It succeeded.
+    /// The probe succeeded.
     Success,
-    /// It failed; the text follows `Readiness probe failed: ` in the Event.
+    /// The probe failed. The message follows `Readiness probe failed: ` in the Event.
     Failure(String),
-    /// It could not be made at all; it counts as neither.
+    /// The probe could not be run, which counts as neither success nor failure.
     Error(String),
 }
 
-/// Which probe an answer belongs to; chosen by the agent, never used twice.
+/// Matches a result to its probe. The agent chooses the ID and never reuses it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ProbeId(pub u64);
 
-/// A command from the agent to a runtime. Every command is answered by the event that its docs
-/// name, at some time. Commands about one pod are carried out in order; a command about something
-/// that is not there is answered all the same.
+/// A command from the agent to a runtime. The runtime eventually responds to every command with the
+/// event named in its documentation, even if the command's target does not exist. Commands for the
+/// same pod are executed in order.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RuntimeCommand {
     /// List the containers from before this start: [`RuntimeEvent::Existing`].
     ListExisting,
-    /// Look an image up in the node's store, or fetch it: [`RuntimeEvent::ImageReady`], and before
-    /// it [`RuntimeEvent::ImagePulling`] when it has to be fetched. A pull makes progress or fails:
-    /// a minute without a byte is a failure.
+    /// Look up an image in the node's store, or pull it: [`RuntimeEvent::ImageReady`], preceded by
+    /// [`RuntimeEvent::ImagePulling`] if a pull is needed. A pull fails if it receives nothing for
+    /// a minute.
     PullImage {
-        /// Which pull.
         pull: PullId,
         /// The image as the pod names it.
         image: String,
-        /// Whether the node's own copy will do; fetch otherwise.
+        /// Decides whether the node's own copy is sufficient.
         policy: PullPolicy,
         /// The logins to try in order. The runtime then tries those of [`RuntimeHost::logins`], and
         /// finally pulls anonymously.
         logins: Vec<Login>,
-        /// The target runtime; `None`: the image decides, and the answer names the runtime.
+        /// The target runtime. If `None`, the image decides and the response names the runtime.
         runtime: Option<RuntimeKind>,
     },
     /// List the images and the free disk space: [`RuntimeEvent::Images`].
     ListImages,
-    /// Remove an image by its [`ImageInfo::id`], which no container has:
-    /// [`RuntimeEvent::ImageRemoved`].
+    /// Remove an unused image by its [`ImageInfo::id`]: [`RuntimeEvent::ImageRemoved`].
     RemoveImage(String),
     /// Create the pod's sandbox: [`RuntimeEvent::SandboxCreated`].
     CreateSandbox(Sandbox),
     /// Remove a sandbox, its containers and its volumes: [`RuntimeEvent::SandboxRemoved`].
     RemoveSandbox(Uid),
-    /// Make or replace a volume: [`RuntimeEvent::VolumeWritten`].
+    /// Create or replace a volume: [`RuntimeEvent::VolumeWritten`].
     WriteVolume {
-        /// The pod.
         pod: Uid,
-        /// The volume's name.
         volume: String,
-        /// The volume's contents.
         source: VolumeSource,
     },
     /// Create a container: [`RuntimeEvent::ContainerCreated`].
     CreateContainer(Box<ContainerSpec>),
     /// Start a created container: [`RuntimeEvent::ContainerStarted`], and
-    /// [`RuntimeEvent::ContainerExited`] when it ends.
+    /// [`RuntimeEvent::ContainerExited`] when it exits.
     StartContainer(ContainerId),
     /// Change the CPU and memory of a running container: [`RuntimeEvent::ContainerResized`]. A
-    /// memory limit below the use is refused.
+    /// memory limit below the current usage is rejected.
     ResizeContainer(ContainerId, Limits),
-    /// Ask a container to end (SIGTERM's counterpart); it may take its time:
-    /// [`RuntimeEvent::ContainerExited`] when it ends.
+    /// Ask a container to exit gracefully, as with `SIGTERM`: [`RuntimeEvent::ContainerExited`]
+    /// when it does.
     StopContainer(ContainerId),
-    /// End a container now: [`RuntimeEvent::ContainerExited`].
+    /// Kill a container immediately: [`RuntimeEvent::ContainerExited`].
     KillContainer(ContainerId),
-    /// Forget an ended container: [`RuntimeEvent::ContainerRemoved`].
+    /// Remove an exited container: [`RuntimeEvent::ContainerRemoved`].
     RemoveContainer(ContainerId),
     /// Probe a container: [`RuntimeEvent::Probed`].
     Probe {
-        /// Which probe.
         id: ProbeId,
-        /// The container.
         container: ContainerId,
         /// The pod's address.
         address: IpAddr,
-        /// The action.
         action: ProbeAction,
-        /// How long it may take.
         timeout_millis: u64,
     },
-    /// Measure use: [`RuntimeEvent::Stats`].
+    /// Measure the containers' resource usage: [`RuntimeEvent::Stats`].
     Stats,
     /// Measure a pod's disk usage: [`RuntimeEvent::StorageMeasured`].
     MeasureStorage(Uid),
-    /// Measure the folders of a pod's claims: [`RuntimeEvent::ClaimsMeasured`]. Only the runtime
-    /// with the node's own files gets this.
+    /// Measure the directories of a pod's claims: [`RuntimeEvent::ClaimsMeasured`]. This is only
+    /// sent to the runtime that has access to the node's files.
     MeasureClaims {
-        /// The pod.
         pod: Uid,
-        /// Absolute paths of the node.
+        /// Absolute paths on the node.
         folders: Vec<std::path::PathBuf>,
     },
 }
@@ -204,17 +182,17 @@ pub enum RuntimeCommand {
 /// Why a container could not be created or started.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ContainerError {
-    /// A `subPath` cannot be mounted, as when it leads out of its volume:
-    /// `CreateContainerConfigError`.
+    /// A `subPath` cannot be mounted, for example because it escapes its volume
+    /// (`CreateContainerConfigError`).
     Config(String),
-    /// The container cannot be made as its spec says: `CreateContainerError`.
+    /// The container cannot be created as specified (`CreateContainerError`).
     Create(String),
-    /// It was made and cannot be run: `RunContainerError`.
+    /// The container was created but cannot be started (`RunContainerError`).
     Run(String),
 }
 
 impl ContainerError {
-    /// The error of a mount that failed, with the reason that a kubelet gives it.
+    /// Returns the error for a failed mount, classified as the kubelet does.
     pub fn of_mount(mount: &Mount, message: String) -> Self {
         if mount.sub_path.is_some() {
             Self::Config(message)
@@ -223,7 +201,7 @@ impl ContainerError {
         }
     }
 
-    /// The error's message.
+    /// Returns the error's message.
     pub fn message(&self) -> &str {
         match self {
             Self::Config(message) | Self::Create(message) | Self::Run(message) => message,
@@ -231,31 +209,31 @@ impl ContainerError {
     }
 }
 
-/// How a container ended.
+/// A container's exit status.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Exit {
-    /// The exit code; 137 when it was killed.
+    /// The exit code, which is 137 if the container was killed.
     pub code: i32,
-    /// The signal, where one ended it.
+    /// The signal that killed the container, if any.
     pub signal: Option<i32>,
-    /// Why, where the runtime knows better than the code: `OOMKilled`, `FuelExhausted`.
+    /// A more specific reason than the exit code, such as `OOMKilled` or `FuelExhausted`.
     pub reason: Option<String>,
-    /// The content of its termination message file, or a trap's message; at most 4,096 bytes.
+    /// The contents of the termination message file, or a trap's message. At most 4,096 bytes.
     pub message: Option<String>,
-    /// The end of its output, at most [`LOG_TAIL_BYTES`] and [`LOG_TAIL_LINES`]. A runtime leaves
-    /// it empty: the driver fills it in, and the agent uses it where `terminationMessagePolicy`
-    /// asks for it.
+    /// The end of the container's output, limited to [`LOG_TAIL_BYTES`] and [`LOG_TAIL_LINES`].
+    /// Runtimes leave this empty. The driver fills it in, and the agent uses it if
+    /// `terminationMessagePolicy` says so.
     #[serde(default)]
     pub log_tail: Option<String>,
 }
 
 impl Exit {
-    /// The code of a killed container: 128 and SIGKILL.
+    /// The exit code of a killed container: 128 plus `SIGKILL`.
     pub const KILLED: i32 = 137;
-    /// The code of a container that was asked to stop and has no handler for that: 128 and SIGTERM.
+    /// The exit code of a container that has no handler for the stop signal: 128 plus `SIGTERM`.
     pub const TERMINATED: i32 = 143;
 
-    /// An end with this code, and nothing else to say.
+    /// Creates an exit status with this code and no other details.
     pub fn of(code: i32) -> Self {
         Self {
             code,
@@ -272,41 +250,39 @@ impl Exit {
 pub const EXIT_STATUS_UNKNOWN: &str =
     "the program reported a failure without a status: WASI's `exit` knows only success and failure";
 
-/// How much of a log a termination message holds at most, as in Kubernetes.
+/// The maximum number of log bytes in a termination message, as in Kubernetes.
 pub const LOG_TAIL_BYTES: usize = 2048;
-/// How many lines of it.
+/// The maximum number of log lines in a termination message.
 pub const LOG_TAIL_LINES: usize = 80;
 
-/// A container that a runtime found from before.
+/// A container that already existed when the runtime started.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExistingContainer {
-    /// Which instance.
     pub id: ContainerId,
-    /// When it started.
     pub started_at: Option<Timestamp>,
-    /// How it ended; `None`: it runs.
+    /// The exit status, or `None` if the container is still running.
     pub exit: Option<Exit>,
-    /// The runtime that has it.
     pub runtime: RuntimeKind,
-    /// That runtime's own id of it, where it has one.
+    /// The runtime's own ID for the container, if it assigns one.
     pub runtime_id: Option<String>,
 }
 
-/// The use of one container.
+/// The resource usage of one container.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Usage {
-    /// CPU time since it started, in nanoseconds.
+    /// CPU time since the container started, in nanoseconds.
     pub cpu_nanos: u64,
-    /// Bytes of memory now.
+    /// Current memory usage in bytes.
     pub memory_bytes: u64,
-    /// Its processes and threads now; a WebAssembly guest has none.
+    /// The current number of processes and threads. A WebAssembly guest has none.
     pub processes: u64,
-    /// Instructions since it started, where they are counted.
+    /// The instructions executed since the container started, if they are counted.
     pub fuel: Option<u64>,
-    /// A guest's HTTP requests and calls since it started. `None`: the container is no guest.
+    /// The HTTP requests and calls that a guest has handled, or `None` if the container is not a
+    /// guest.
     pub requests: Option<u64>,
-    /// The instances of a guest that failed in a request or a call: by a trap, a limit or a
-    /// timeout.
+    /// The number of guest instances that failed in a request or call because of a trap, a limit or
+    /// a timeout.
     pub traps: Option<u64>,
 }
 
@@ -315,181 +291,130 @@ pub struct Usage {
 pub enum RuntimeEvent {
     /// The containers that existed when the runtime started.
     Existing(Vec<ExistingContainer>),
-    /// An image is not there, or may be old, and is being fetched.
-    ImagePulling {
-        /// Which pull.
-        pull: PullId,
-    },
-    /// The images whose removal loses nothing, and the room that is left. Of an imported image,
-    /// only the compiled code goes.
+    /// An image is missing or may be outdated, and is being pulled.
+    ImagePulling { pull: PullId },
+    /// The images that can be removed without losing anything, and the free disk space. For an
+    /// imported image, only the compiled code is removed.
     Images {
-        /// Where they lie.
+        /// The file system that holds the images.
         disk: DiskUse,
-        /// The images.
         images: Vec<StoredImage>,
     },
-    /// An image was removed, or the sentence that says why not.
+    /// The result of removing an image.
     ImageRemoved {
-        /// As it was named.
+        /// The ID from the command.
         id: String,
         /// The freed bytes, or the error.
         result: Result<u64, String>,
     },
     /// The result of a pull.
     ImageReady {
-        /// Which pull.
         pull: PullId,
         /// The image as the pod names it.
         image: String,
-        /// The image, or the error.
         result: Result<ImageInfo, ImageError>,
     },
     /// The result of creating a sandbox.
     SandboxCreated {
-        /// The pod.
         pod: Uid,
-        /// Success, or the error message.
         result: Result<(), String>,
     },
-    /// A sandbox is gone, with all that was in it.
-    SandboxRemoved {
-        /// The pod.
-        pod: Uid,
-    },
+    /// A sandbox has been removed, along with everything in it.
+    SandboxRemoved { pod: Uid },
     /// The result of writing a volume.
     VolumeWritten {
-        /// The pod.
         pod: Uid,
-        /// The volume's name.
         volume: String,
-        /// Success, or the error message.
         result: Result<(), String>,
     },
-    /// The creation of a container waits for the compilation of a large image.
+    /// Creating a container is waiting for a large image to compile.
     /// [`RuntimeEvent::ContainerCreated`] follows.
     Compiling {
-        /// Which instance.
         id: ContainerId,
-        /// A sentence for the pod's status and an Event, with the image and its size.
+        /// A message for the pod's status and an Event, which names the image and its size.
         message: String,
     },
-    /// The program of a new container has imports that the runtime lacks. It starts, and a call of
-    /// one fails.
+    /// A new container's program has imports that the runtime does not provide. The container
+    /// starts, but calls to those imports fail.
     MissingImports {
-        /// Which instance.
         id: ContainerId,
-        /// A sentence for an Event, with the image and the imports.
+        /// A message for an Event, which names the image and the imports.
         message: String,
     },
     /// The runtime ignores a setting of a new container or of its image. The container starts
     /// without it.
     SettingIgnored {
-        /// Which instance.
         id: ContainerId,
-        /// A sentence for an Event, with the setting and the consequence.
+        /// A message for an Event, which names the setting and the consequence.
         message: String,
     },
-    /// A guest failed in a request or a call, and its container runs on. A runtime limits the rate
-    /// of these reports.
+    /// A guest failed in a request or call, but its container keeps running. Runtimes rate-limit
+    /// these reports.
     HandlerFailed {
-        /// Which instance.
         id: ContainerId,
-        /// The trap or the other cause, for an Event. It has nothing from the container's log,
-        /// which needs another permission.
+        /// The trap or other cause, for an Event. It never quotes the container's log, which
+        /// requires a separate permission to read.
         message: String,
     },
-    /// A container was created, or why not.
+    /// The result of creating a container.
     ContainerCreated {
-        /// Which instance.
         id: ContainerId,
-        /// The runtime's own id of the container if it has one, or the error.
+        /// On success, the runtime's own ID for the container, if it assigns one.
         result: Result<Option<String>, ContainerError>,
     },
-    /// A container runs, or why not.
+    /// The result of starting a container.
     ContainerStarted {
-        /// Which instance.
         id: ContainerId,
-        /// Success, or the error.
         result: Result<(), ContainerError>,
     },
-    /// A container has its new limits, or keeps the old ones.
+    /// The result of resizing a container. On failure, it keeps its old limits.
     ContainerResized {
-        /// Which instance.
         id: ContainerId,
-        /// The error is a sentence for the condition `PodResizeInProgress`.
+        /// The error is the message for the `PodResizeInProgress` condition.
         result: Result<(), String>,
     },
-    /// A container ended.
-    ContainerExited {
-        /// Which instance.
-        id: ContainerId,
-        /// How.
-        exit: Exit,
-    },
-    /// A running container listens on one of the TCP ports that its spec names, or answers HTTP as
-    /// a component. Without a readiness probe it is ready from then on. A runtime that cannot see
-    /// this says nothing: its containers are ready after a second.
-    Listening {
-        /// Which instance.
-        id: ContainerId,
-    },
-    /// The program of a running container says whether it is ready. Its last report applies in
-    /// addition to its probes. Before any report it counts as ready.
-    ReadinessSaid {
-        /// Which instance.
-        id: ContainerId,
-        /// Whether the program is ready.
-        ready: bool,
-    },
-    /// A container is forgotten.
-    ContainerRemoved {
-        /// Which instance.
-        id: ContainerId,
-    },
-    /// A probe was made.
-    Probed {
-        /// Which probe.
-        id: ProbeId,
-        /// The probe's result.
-        result: ProbeResult,
-    },
+    /// A container has exited.
+    ContainerExited { id: ContainerId, exit: Exit },
+    /// A running container is listening on one of the TCP ports in its spec, or is serving HTTP as
+    /// a component. Without a readiness probe, it is ready from now on. A runtime that cannot
+    /// detect this never sends the event, and its containers become ready after a second.
+    Listening { id: ContainerId },
+    /// A running container's program has reported whether it is ready. The latest report applies in
+    /// addition to the probes. Before the first report, the program counts as ready.
+    ReadinessSaid { id: ContainerId, ready: bool },
+    /// A container has been removed.
+    ContainerRemoved { id: ContainerId },
+    /// The result of a probe.
+    Probed { id: ProbeId, result: ProbeResult },
     /// A guest's call failed at the pod's key-value server. The node records an Event.
     KeyValueFailed {
-        /// The pod.
         pod: Uid,
-        /// A sentence that names the server's Secret and the cause.
+        /// A message that names the server's Secret and the cause.
         message: String,
     },
     /// The usage of the running containers.
     Stats(BTreeMap<String, Usage>),
-    /// The health of an external runtime, sent at the start and on each change. The node shows a
-    /// failure as a condition, and pods of other runtimes continue.
+    /// The health of an external runtime, sent at startup and on each change. The node reports a
+    /// failure as a condition, and pods on other runtimes are unaffected.
     Health {
-        /// Which runtime.
         runtime: RuntimeKind,
-        /// `docker://20.10.24`, or why it cannot be used.
+        /// The version, such as `docker://20.10.24`, or the reason why the runtime is unavailable.
         result: Result<String, String>,
     },
     /// The disk usage of a pod's claims.
     ClaimsMeasured {
-        /// The pod.
         pod: Uid,
-        /// The usage of all its claims together.
+        /// The combined usage of all the pod's claims.
         used: ClaimsUse,
     },
     /// A pod's disk usage.
-    StorageMeasured {
-        /// The pod.
-        pod: Uid,
-        /// The usage.
-        used: StorageUse,
-    },
-    /// The interfaces of host programs that the runtime's images import. The node publishes the
-    /// latest report for the scheduler.
+    StorageMeasured { pod: Uid, used: StorageUse },
+    /// The host interfaces that the runtime's images import. The node publishes the latest report
+    /// for the scheduler.
     ImageImports(coracle_api::annotations::interfaces::ImageImports),
 }
 
-/// A two-way stream of bytes on bounded queues, of no particular async runtime.
+/// A bidirectional byte stream with backpressure, independent of any async runtime.
 pub type ByteStream = Pin<Box<dyn Duplex>>;
 
 /// A stream that can be read and written.
@@ -500,36 +425,32 @@ impl<T: futures_io::AsyncRead + futures_io::AsyncWrite + Send> Duplex for T {}
 /// The target of a stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StreamSpec {
-    /// A connection to a port of a pod's address.
+    /// A TCP connection to one of a pod's ports.
     Port {
-        /// The pod.
         pod: Uid,
-        /// The port.
         port: u16,
-        /// The client's address, if known; port 0 is any. A loopback address stands for the inside
-        /// of the pod.
+        /// The client's address, if known. Port 0 means any port. A loopback address means that the
+        /// client is inside the pod.
         from: Option<SocketAddr>,
     },
-    /// A two-way channel for UDP datagrams to a pod's port. Each datagram has a two-byte,
+    /// A bidirectional channel for UDP datagrams to a pod's port. Each datagram has a two-byte,
     /// big-endian length prefix.
     Datagrams {
-        /// The pod.
         pod: Uid,
-        /// The port.
         port: u16,
-        /// The sender's address, as above.
+        /// The sender's address, with the same meaning as for `Port`.
         from: Option<SocketAddr>,
     },
 }
 
-/// The error of a stream whose service ended between requests. The service has not begun any bytes
-/// sent since its last response. The caller may send those bytes to another endpoint.
+/// The error of a stream whose service stopped between requests. The service has not processed any
+/// bytes sent since its last response, so the caller may resend them to another endpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the service ends, and has not begun with what was sent")]
 pub struct Drained;
 
 impl Drained {
-    /// Whether it is why a stream failed.
+    /// Returns whether a stream error was caused by draining.
     pub fn is_cause_of(error: &std::io::Error) -> bool {
         error
             .get_ref()
@@ -544,15 +465,14 @@ impl From<Drained> for std::io::Error {
     }
 }
 
-/// A client that a runtime serves itself, until its connection is over. A returned client needs
-/// another endpoint.
+/// A future in which a runtime serves a client until the connection closes. If it returns the
+/// client, the caller must find another endpoint for it.
 pub type Serving = Pin<Box<dyn Future<Output = Option<Unserved>> + Send>>;
 
-/// A client whose service ended before it began the client's next request, if there was one.
+/// A client whose service stopped before starting on its next request, if there was one.
 pub struct Unserved {
-    /// The client.
     pub client: ByteStream,
-    /// The bytes read from the client that the service has not begun.
+    /// The bytes read from the client that the service has not processed.
     pub sent: Vec<u8>,
 }
 
@@ -564,66 +484,64 @@ impl fmt::Debug for Unserved {
     }
 }
 
-/// A container runtime. It takes commands without waiting, and reports their results to the
+/// A container runtime. It accepts commands without blocking, and reports their results to the
 /// [`RuntimeHost`].
 pub trait Runtime: fmt::Debug + Send + Sync {
-    /// Takes a command.
+    /// Submits a command.
     fn command(&self, command: RuntimeCommand);
 
     /// Opens a stream. Its reads and writes may fail with [`Drained`].
     fn open(&self, spec: StreamSpec) -> Connecting;
 
-    /// Serves a client at a port itself, where it can: that spares a stream between the two and the
-    /// threads that carry it. `Err`: the client comes back, and is to be joined with a stream.
+    /// Serves a client on a port directly, if possible, which avoids an intermediate stream and the
+    /// threads that relay it. Otherwise returns the client in `Err`, and the caller must connect it
+    /// to a stream.
     fn serve(&self, spec: &StreamSpec, client: ByteStream) -> Result<Serving, ByteStream> {
         let _ = spec;
         Err(client)
     }
 
-    /// Admits one HTTP request to a port whose server is the runtime itself. `None`: the caller
-    /// opens a stream instead.
+    /// Admits one HTTP request to a port that the runtime itself serves. If this returns `None`,
+    /// the caller opens a stream instead.
     fn responder(&self, spec: &StreamSpec) -> Option<Responder> {
         let _ = spec;
         None
     }
 
-    /// Opens a session in a container, as [`Session`] says.
+    /// Opens a session in a container. See [`Session`] for the guarantees.
     fn session(&self, spec: SessionSpec) -> Opening;
 
-    /// Stops and removes everything that would outlive the node. No command follows.
+    /// Stops and removes everything that would outlive the node. No commands are sent afterward.
     fn shutdown(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
         Box::pin(std::future::ready(()))
     }
 }
 
-/// Which of a container's outputs.
+/// One of a container's output streams.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LogStream {
-    /// Standard output.
     Stdout,
-    /// Standard error.
     Stderr,
 }
 
-/// Where a guest's connection goes.
+/// The destination of a guest's connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Destination {
-    /// A name or an address, as the guest gave it.
+    /// A name or an address, as the guest specified it.
     pub host: String,
-    /// The port.
     pub port: u16,
 }
 
-/// A connection that is being opened.
+/// A future that resolves to a connection.
 pub type Connecting = Pin<Box<dyn Future<Output = Result<ByteStream, OpenError>> + Send>>;
 
 /// A connection for a guest's HTTP requests.
 pub struct HttpConnection {
-    /// The bytes, after TLS where the request asked for it.
+    /// The stream, with TLS already applied if the request asked for it.
     pub stream: ByteStream,
-    /// Whether the TLS handshake chose HTTP/2.
+    /// Whether the TLS handshake negotiated HTTP/2.
     pub is_http2: bool,
-    /// Whether the same container may send further requests on it.
+    /// Whether the same container may send further requests on the connection.
     pub is_reusable: bool,
 }
 
@@ -635,18 +553,18 @@ impl fmt::Debug for HttpConnection {
     }
 }
 
-/// Why a guest has no connection for an HTTP request. Each text is a sentence for the container's
-/// log.
+/// The reason why a connection for a guest's HTTP request failed. Each message is meant for the
+/// container's log.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum HttpConnectError {
     /// The dial failed.
     #[error(transparent)]
     Open(#[from] OpenError),
-    /// The pod names an authority or a client certificate that the host cannot read, or the host's
-    /// proxy gives no connection.
+    /// The pod names a CA or client certificate that the host cannot read, or the host's proxy did
+    /// not provide a connection.
     #[error("{0}")]
     Configuration(String),
-    /// The host refused the server's certificate.
+    /// The host rejected the server's certificate.
     #[error("{0}")]
     Certificate(String),
     /// The TLS handshake failed for another reason.
@@ -654,43 +572,43 @@ pub enum HttpConnectError {
     Handshake(String),
 }
 
-/// A connection for HTTP requests that is being opened.
+/// A future that resolves to a connection for HTTP requests.
 pub type ConnectingHttp =
     Pin<Box<dyn Future<Output = Result<HttpConnection, HttpConnectError>> + Send>>;
 
-/// A name that is being looked up: its addresses, one at least.
+/// A pending name lookup, which yields at least one address on success.
 pub type Resolving = Pin<Box<dyn Future<Output = Result<Vec<IpAddr>, OpenError>> + Send>>;
 
 /// A pending lookup of registry logins.
 pub type FindingLogins = Pin<Box<dyn Future<Output = Vec<Login>> + Send>>;
 
-/// The host of a runtime: the driver, which brings events to the agent, keeps logs and dials for
-/// guests.
+/// The host of a runtime. This is the driver, which delivers events to the agent, stores logs and
+/// opens connections for guests.
 pub trait RuntimeHost: fmt::Debug + Send + Sync {
     /// Reports an event.
     fn event(&self, event: RuntimeEvent);
 
-    /// Takes a container's output: any number of bytes, not necessarily whole lines.
+    /// Stores a container's output, which need not consist of whole lines.
     fn log(&self, container: &ContainerId, stream: LogStream, bytes: &[u8]);
 
-    /// The same where the runtime knows when it was written: bytes of one or more lines, the last
-    /// of which may go on.
+    /// Like [`Self::log`], but with the time when the output was written. The last line may be
+    /// incomplete.
     fn log_at(&self, container: &ContainerId, stream: LogStream, at: Timestamp, bytes: &[u8]) {
         let _ = at;
         self.log(container, stream, bytes);
     }
 
-    /// The time of the last stored output of a stream. The runtime resumes an adopted container's
-    /// log from there.
+    /// Returns the time of a stream's last stored output. The runtime resumes an adopted
+    /// container's log from there.
     fn logged_until(&self, container: &ContainerId, stream: LogStream) -> Option<Timestamp> {
         let _ = (container, stream);
         None
     }
 
-    /// A guest of a pod opens a TCP connection: the one Dialer decides where it goes.
+    /// Opens a TCP connection for a pod's guest. The host's dialer decides where it goes.
     fn connect(&self, from: &Uid, to: Destination) -> Connecting;
 
-    /// A guest of a pod opens a connection for HTTP requests. With `is_tls` the host speaks TLS and
+    /// Opens a connection for a guest's HTTP requests. With `is_tls`, the host handles TLS and
     /// verifies the server.
     fn connect_http(&self, from: &Uid, to: Destination, is_tls: bool) -> ConnectingHttp {
         if is_tls {
@@ -708,15 +626,15 @@ pub trait RuntimeHost: fmt::Debug + Send + Sync {
         })
     }
 
-    /// The logins of the user that runs the node. The runtime asks only for a pull, and tries them
-    /// after the pod's own.
+    /// Returns the registry logins of the user who runs the node. The runtime only asks when it has
+    /// to pull, and tries them after the pod's own.
     fn logins(&self, image: &str) -> FindingLogins {
         let _ = image;
         Box::pin(std::future::ready(Vec::new()))
     }
 
-    /// A guest of a pod uses a bucket of the cluster's key-value store: one of those that the pod's
-    /// ServiceAccount has. A read has every write that was answered before it, wherever that was.
+    /// Performs a guest's call on one of the key-value buckets of the pod's ServiceAccount. A read
+    /// sees every write that was acknowledged before it, anywhere in the cluster.
     fn key_value(&self, from: &Uid, bucket: &str, call: KeyValueCall) -> KeyValueAnswering {
         let _ = (from, bucket, call);
         Box::pin(std::future::ready(Err(KeyValueError::Other(
@@ -724,18 +642,17 @@ pub trait RuntimeHost: fmt::Debug + Send + Sync {
         ))))
     }
 
-    /// Checks that a pod may import these interfaces of the host program, which are named with
-    /// their versions.
+    /// Checks that a pod may import these host interfaces, whose names include their versions.
     ///
     /// # Errors
     ///
-    /// A sentence for the container's status.
+    /// Returns a message for the container's status.
     fn check_imports(&self, pod: &Uid, interfaces: &[String]) -> Result<(), String> {
         let _ = (pod, interfaces);
         Err("this host grants no interfaces".into())
     }
 
-    /// A guest of a pod opens a way for UDP datagrams from a port of its own, framed as for
+    /// Opens a channel for a guest's UDP datagrams from its local `port`, framed as for
     /// [`StreamSpec::Datagrams`].
     fn datagrams(&self, from: &Uid, port: u16, to: SocketAddr) -> Connecting {
         let _ = (from, port);
@@ -744,21 +661,23 @@ pub trait RuntimeHost: fmt::Debug + Send + Sync {
         )))))
     }
 
-    /// A guest of a pod looks a name up.
+    /// Resolves a name for a pod's guest.
     fn resolve(&self, from: &Uid, name: &str) -> Resolving;
 
     /// Opens a TCP or UDP port for a guest in another runtime's sandbox. The host delivers clients
-    /// by [`Runtime::open`] or [`Runtime::serve`]. Port 0 is any that is free.
+    /// through [`Runtime::open`] or [`Runtime::serve`]. Port 0 picks a free port.
     ///
     /// # Errors
     ///
-    /// As binding a socket fails: the port is taken, or there is no such network here.
+    /// Fails if the socket cannot be bound, because the port is in use or the network does not
+    /// exist here.
     fn open_port(&self, pod: &Uid, at: SocketAddr, datagrams: bool) -> std::io::Result<OpenPort> {
         let _ = (pod, at, datagrams);
         Err(std::io::ErrorKind::Unsupported.into())
     }
 
-    /// The sandbox of a pod has ended, and another runtime's containers in it have no network.
+    /// Reports that a pod's sandbox has exited, so other runtimes' containers in it have lost their
+    /// network.
     fn network_lost(&self, pod: &Uid) {
         let _ = pod;
     }

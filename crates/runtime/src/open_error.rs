@@ -8,18 +8,19 @@ use std::io;
 pub struct OpenError {
     /// The cause, from which runtimes choose the error code that a guest sees.
     pub kind: OpenErrorKind,
-    /// The text for the client. Where Go has a message for the cause, it uses Go's words.
+    /// The message for the client. It uses Go's wording where Go has a message for the cause.
     pub message: String,
 }
 
 /// The cause of an [`OpenError`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OpenErrorKind {
-    /// Nothing listens at the port, a Service has no endpoints, or a policy forbids the connection.
+    /// Nothing is listening on the port, a Service has no endpoints, or a policy forbids the
+    /// connection.
     Refused,
     /// There is no route to the address, or to the pod's node.
     Unreachable,
-    /// The destination did not answer in time.
+    /// The destination did not respond in time.
     TimedOut,
     /// The name has no address.
     NoSuchHost,
@@ -30,7 +31,6 @@ pub enum OpenErrorKind {
 }
 
 impl OpenError {
-    /// An error of any kind.
     pub fn new(kind: OpenErrorKind, message: impl Into<String>) -> Self {
         Self {
             kind,
@@ -38,22 +38,22 @@ impl OpenError {
         }
     }
 
-    /// An error of the kind [`OpenErrorKind::Refused`].
+    /// Creates an [`OpenErrorKind::Refused`] error.
     pub fn refused(message: impl Into<String>) -> Self {
         Self::new(OpenErrorKind::Refused, message)
     }
 
-    /// An error of the kind [`OpenErrorKind::Unreachable`].
+    /// Creates an [`OpenErrorKind::Unreachable`] error.
     pub fn unreachable(message: impl Into<String>) -> Self {
         Self::new(OpenErrorKind::Unreachable, message)
     }
 
-    /// An error of the kind [`OpenErrorKind::TimedOut`].
+    /// Creates an [`OpenErrorKind::TimedOut`] error.
     pub fn timed_out(message: impl Into<String>) -> Self {
         Self::new(OpenErrorKind::TimedOut, message)
     }
 
-    /// The error for a name without an address.
+    /// Creates the error for a name that does not resolve.
     pub fn no_such_host(name: &str) -> Self {
         Self::new(
             OpenErrorKind::NoSuchHost,
@@ -61,15 +61,16 @@ impl OpenError {
         )
     }
 
-    /// An error of the kind [`OpenErrorKind::Other`].
+    /// Creates an [`OpenErrorKind::Other`] error.
     pub fn other(message: impl Into<String>) -> Self {
         Self::new(OpenErrorKind::Other, message)
     }
 
-    /// The error that another member reported when it dialed one of its pods.
+    /// Reconstructs the error that another member reported when it dialed one of its pods.
     ///
-    /// The peer protocol carries only the message, so the kind is recovered from the words below.
-    /// They are part of that protocol: members of other versions send them and look for them.
+    /// The peer protocol carries only the message, so the kind is recovered from the phrases below.
+    /// They are part of that protocol, because members running other versions send them and look
+    /// for them.
     pub fn from_peer(message: String) -> Self {
         const WORDS: [(&str, OpenErrorKind); 7] = [
             ("i/o timeout", OpenErrorKind::TimedOut),

@@ -2,7 +2,7 @@
 
 use std::fmt::Debug;
 
-/// A port that is open until this is dropped.
+/// A guard that keeps a port open until it is dropped.
 #[derive(Debug)]
 pub struct OpenPort {
     port: u16,
@@ -10,7 +10,7 @@ pub struct OpenPort {
 }
 
 impl OpenPort {
-    /// A port that closes when `keeper` is dropped.
+    /// Wraps a port that closes when `keeper` is dropped.
     pub fn new(port: u16, keeper: impl Debug + Send + Sync + 'static) -> Self {
         Self {
             port,
@@ -18,7 +18,6 @@ impl OpenPort {
         }
     }
 
-    /// The port's number.
     pub fn port(&self) -> u16 {
         self.port
     }

@@ -1,4 +1,4 @@
-//! HTTP requests that a runtime answers inside the process, without a connection.
+//! HTTP requests that a runtime handles in process, without a connection.
 
 use std::error::Error;
 use std::pin::Pin;
@@ -10,11 +10,11 @@ use http::{Request, Response};
 pub type HttpBody =
     Pin<Box<dyn http_body::Body<Data = Bytes, Error = Box<dyn Error + Send + Sync>> + Send>>;
 
-/// Answers one request, which names its host in the URI or in `Host`. A failed handler gives a
-/// response with status 500.
+/// Handles one request, which names its host in the URI or in `Host`. A failed handler produces a
+/// 500 response.
 ///
-/// A stopping container waits for this value, for its future and for the response's body. Dropping
-/// one of them is like a client that leaves.
+/// A stopping container waits for this value, its future and the response body. Dropping any of
+/// them acts like a client disconnect.
 pub type Responder = Box<
     dyn FnOnce(Request<HttpBody>) -> Pin<Box<dyn Future<Output = Response<HttpBody>> + Send>>
         + Send,

@@ -10,37 +10,36 @@ use super::OpenError;
 /// The kind of a session.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SessionKind {
-    /// Another program beside the container's own: the command and its arguments, at least one.
+    /// Runs an additional command in the container. Holds the program and its arguments, and is
+    /// never empty.
     Exec(Vec<String>),
-    /// The container's own program.
+    /// Attaches to the container's main program.
     Attach,
 }
 
 /// A session to open.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SessionSpec {
-    /// The pod.
     pub pod: Uid,
     /// The container's name in the pod.
     pub container: String,
-    /// The session's kind.
     pub kind: SessionKind,
-    /// Whether the client writes.
+    /// Whether the client writes to standard input.
     pub stdin: bool,
     /// Whether the client reads standard output.
     pub stdout: bool,
-    /// Whether the client reads standard error; never together with `tty`.
+    /// Whether the client reads standard error. This is never set together with `tty`.
     pub stderr: bool,
-    /// Whether it is a terminal.
+    /// Whether the session has a terminal.
     pub tty: bool,
 }
 
 /// The size of a terminal, in characters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TerminalSize {
-    /// Columns.
+    /// The number of columns.
     pub width: u16,
-    /// Lines.
+    /// The number of rows.
     pub height: u16,
 }
 
@@ -48,36 +47,34 @@ pub struct TerminalSize {
 pub type ByteReader = Pin<Box<dyn futures_io::AsyncRead + Send>>;
 /// A sink of bytes.
 pub type ByteWriter = Pin<Box<dyn futures_io::AsyncWrite + Send>>;
-/// Tells a terminal its new size; it does not wait.
+/// Resizes a terminal without blocking.
 pub type Resize = Box<dyn FnMut(TerminalSize) + Send>;
-/// The exit code of the program, or why it is not known.
+/// A future that resolves to the program's exit code, or to the reason why it is unknown.
 pub type SessionExit = Pin<Box<dyn Future<Output = Result<i32, OpenError>> + Send>>;
-/// A session that is being opened.
+/// A future that resolves to an open session.
 pub type Opening = Pin<Box<dyn Future<Output = Result<Session, OpenError>> + Send>>;
 
 /// An open session. A runtime guarantees:
 ///
-/// - It is with the instance of the container that runs when it is opened; where none runs, opening
-///   fails.
-/// - Exactly the streams that were asked for are there. With `tty` there is no `stderr`: a terminal
-///   has one output.
-/// - Streams are on bounded queues: a client that reads nothing makes the program wait, and loses
-///   nothing.
-/// - `stdin` ends for the program when it is closed or dropped. `stdout` and `stderr` end when the
-///   program has written its last.
-/// - `exit` is ready when the program has ended, which may be before its output was read.
-/// - Dropping the session gives the streams up; it may end a program that `exec` began, and never
-///   one that `attach` joined.
+/// - The session belongs to the container instance that is running when it is opened. Opening
+///   fails if none is running.
+/// - Exactly the requested streams are present. With `tty` there is no `stderr`, because a
+///   terminal has only one output.
+/// - Streams apply backpressure. A client that does not read blocks the program, and loses nothing.
+/// - The program sees EOF when `stdin` is closed or dropped. `stdout` and `stderr` reach EOF after
+///   the program's last write.
+/// - `exit` resolves when the program exits, which may be before its output has been read.
+/// - Dropping the session closes the streams. That may terminate a program started by `exec`, but
+///   never one joined by `attach`.
 pub struct Session {
-    /// To the program, where asked for.
+    /// The program's standard input, if requested.
     pub stdin: Option<ByteWriter>,
-    /// From the program, where asked for.
+    /// The program's standard output, if requested.
     pub stdout: Option<ByteReader>,
-    /// From the program, where asked for.
+    /// The program's standard error, if requested.
     pub stderr: Option<ByteReader>,
-    /// Where there is a terminal.
+    /// Present if the session has a terminal.
     pub resize: Option<Resize>,
-    /// How the program ends.
     pub exit: SessionExit,
 }
 

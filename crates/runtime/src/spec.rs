@@ -1,5 +1,5 @@
-//! The specs of sandboxes, volumes and containers. They are plain data, and the agent has made all
-//! decisions.
+//! The specs of sandboxes, volumes and containers. They are plain data, in which the agent has
+//! already made every decision.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -11,61 +11,58 @@ use serde::{Deserialize, Serialize};
 
 use super::{ContainerId, Login, PullPolicy, StorageLimits};
 
-/// One of a node's runtimes, which makes sandboxes and runs containers.
+/// One of a node's runtimes, which creates sandboxes and runs containers.
 ///
-/// The agent chooses it. A RuntimeClass, an annotation or the node's only runtime decides for the
-/// whole pod. Otherwise each image decides for its container, by [`crate::ImageInfo::runtime`]. One
-/// OCI container makes the sandbox Docker's, and WebAssembly joins it. So the greatest variant in a
-/// pod owns the sandbox.
+/// The agent chooses the runtime. A RuntimeClass, an annotation or the node's only runtime applies
+/// to the whole pod. Otherwise each container follows its image's [`crate::ImageInfo::runtime`]. A
+/// single Linux container puts the sandbox on Docker, and WebAssembly containers then join it. The
+/// greatest variant in a pod therefore owns the sandbox.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum RuntimeKind {
     /// WebAssembly modules and components.
     Wasm,
-    /// Containers of processes: OCI images on Docker Engine.
+    /// Linux containers: OCI images on Docker Engine.
     Container,
-    /// Async functions of the embedding program. Their sandbox takes no other kind of container.
+    /// Async functions of the embedding application. Their sandbox accepts no other kind of
+    /// container.
     Function,
 }
 
-/// The pod that containers share: its names, its address, and the namespaces shared with its node.
+/// The environment that a pod's containers share: its names, its address and its namespaces.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sandbox {
-    /// Which runtime makes it, and has the pod's address. Another one that is given it runs
-    /// containers in that one's network, and asks
-    /// [`RuntimeHost::open_port`](super::RuntimeHost::open_port) for the ports that they listen on.
+    /// The runtime that creates the sandbox and holds the pod's address. Any other runtime that
+    /// receives the sandbox runs its containers in that network, and gets their listening ports
+    /// from [`RuntimeHost::open_port`](super::RuntimeHost::open_port).
     pub runtime: RuntimeKind,
-    /// The pod's uid.
     pub pod: Uid,
-    /// The pod's namespace.
     pub namespace: String,
-    /// The pod's name.
     pub name: String,
-    /// The pod's hostname.
     pub hostname: String,
-    /// The names of the pod's address in its hosts file, the full one first.
+    /// The names for the pod's address in its hosts file, with the fully qualified one first.
     #[serde(default)]
     pub host_names: Vec<String>,
-    /// The pod's address, chosen by the agent out of its node's range.
+    /// The pod's address, which the agent allocates from the node's range.
     pub address: IpAddr,
-    /// The service account's name, for per-account data.
+    /// The ServiceAccount's name, for per-account data.
     pub service_account: String,
-    /// The namespaces that its processes share with the node and with each other.
+    /// The namespaces that the pod's processes share with the node and with each other.
     pub namespaces: Namespaces,
-    /// The resolver configuration. A runtime without a resolver looks names up in the process.
+    /// The resolver configuration. A runtime without a resolver looks up names in process.
     pub resolver: Resolver,
-    /// `hostAliases`: lines of its hosts file beside its own name.
+    /// `hostAliases`: additional lines for the pod's hosts file.
     pub hosts: Vec<HostAlias>,
-    /// Ports of the node that lead to it.
+    /// The node's ports that are forwarded to the pod.
     pub host_ports: Vec<HostPort>,
     /// `securityContext.sysctls`.
     pub sysctls: BTreeMap<String, String>,
-    /// `securityContext.fsGroup`: the group that owns its volumes.
+    /// `securityContext.fsGroup`: the group that owns the pod's volumes.
     pub fs_group: Option<u32>,
 }
 
 impl Sandbox {
-    /// A sandbox of a pod in its own namespaces, without a resolver, with its uid as all of its
-    /// names.
+    /// Creates a sandbox with its own namespaces and no resolver, using the pod's UID for all of
+    /// its names.
     pub fn new(runtime: RuntimeKind, pod: Uid, address: IpAddr) -> Self {
         Self {
             runtime,
@@ -89,7 +86,7 @@ impl Sandbox {
 /// Which Linux namespaces a pod's containers share.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Namespaces {
-    /// `hostNetwork`: the node's network; the pod's address is the node's.
+    /// `hostNetwork`: the pod uses the node's network and address.
     pub host_network: bool,
     /// `hostPID`.
     pub host_pid: bool,
@@ -102,7 +99,7 @@ pub struct Namespaces {
 /// The contents of `/etc/resolv.conf`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Resolver {
-    /// `nameserver` lines, as they are written.
+    /// The addresses on the `nameserver` lines, verbatim.
     pub nameservers: Vec<String>,
     /// The domains of the `search` line.
     pub searches: Vec<String>,
@@ -113,36 +110,33 @@ pub struct Resolver {
 /// One of `hostAliases`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HostAlias {
-    /// The address.
     pub address: IpAddr,
-    /// Its names.
     pub names: Vec<String>,
 }
 
-/// A port of the node that leads to a port of the pod.
+/// A port on the node that is forwarded to a port of the pod.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HostPort {
-    /// The node's address that it is opened on; `None`: all of them.
+    /// The node's address to listen on, or `None` for all of them.
     pub address: Option<IpAddr>,
-    /// The port of the node.
+    /// The port on the node.
     pub host_port: u16,
-    /// The port of the pod.
+    /// The port in the pod.
     pub port: u16,
-    /// Whether it is UDP; TCP otherwise.
+    /// Whether the protocol is UDP rather than TCP.
     pub udp: bool,
 }
 
 /// One file of a volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeFile {
-    /// The path in the volume, with `/` between its parts; never absolute, never with `..`.
+    /// The relative, `/`-separated path in the volume. It never contains `..`.
     pub path: String,
-    /// The contents.
     pub contents: Bytes,
     /// The permission bits.
     pub mode: u32,
-    /// The uid of the owner. The runtime sets it with mode 0600, if it has users and may change
-    /// owners.
+    /// The owner's UID. A runtime that has users and may change ownership applies it along with
+    /// mode 0600.
     pub owner: Option<u32>,
 }
 
@@ -151,75 +145,74 @@ pub struct VolumeFile {
 pub enum FsGroupChangePolicy {
     /// Before each pod starts.
     Always,
-    /// Only if the volume's top folder lacks the group or its permissions.
+    /// Only if the volume's root directory has the wrong group or permissions.
     OnRootMismatch,
 }
 
 /// The source of a volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum VolumeSource {
-    /// A directory of the pod's own that starts empty and is removed with the pod.
+    /// A directory that starts empty and is removed with the pod.
     EmptyDir {
-        /// The most it may hold, in bytes.
+        /// The size limit in bytes.
         size_limit: Option<u64>,
-        /// `medium: Memory`: it is kept in memory, where the runtime can.
+        /// `medium: Memory`: keep the volume in memory if the runtime can.
         in_memory: bool,
     },
-    /// A file or a folder of the node. The agent sends it only to runtimes with the feature
-    /// `HostPaths`.
+    /// A file or directory on the node. The agent only sends this to runtimes with the `HostPaths`
+    /// feature.
     HostPath {
         /// The path on the node.
         path: String,
-        /// `hostPath.type`: the kind of file to expect or create; empty: no check.
+        /// `hostPath.type`: the kind of file to expect or create. Empty means no check.
         expects: String,
-        /// The node's absolute paths that the volume must not show. The runtime refuses a mount of
-        /// one or of a path below it, and hides those below the mount. Empty for a claim's folder
-        /// that the node itself made.
+        /// The node's absolute paths that the volume must not expose. The runtime rejects a mount
+        /// at or beneath such a path, and masks those beneath the mount. This is empty for a
+        /// claim's directory that the node itself created.
         protected: Vec<PathBuf>,
-        /// `None`: the files keep their group, as those of a `hostPath` do in Kubernetes.
+        /// If `None`, the files keep their group, as those of a `hostPath` do in Kubernetes.
         fs_group: Option<FsGroupChangePolicy>,
-        /// The capacity in bytes of a claim's directory that the node itself made. A runtime that
-        /// sees the pod's writes enforces it.
+        /// The capacity in bytes of a claim's directory that the node itself created. Runtimes that
+        /// can see the pod's writes enforce it.
         size_limit: Option<u64>,
     },
-    /// Exactly these files, replaced as a whole whenever the command is given again.
+    /// Exactly these files, replaced as a whole each time the command is sent.
     Files(Vec<VolumeFile>),
     /// The files of an image, read-only. The runtime pulls the image once for the pod, and a later
     /// command changes nothing.
     Image {
         /// The image as the pod names it.
         reference: String,
-        /// Whether the node's own copy will do.
+        /// Decides whether the node's own copy is sufficient.
         policy: PullPolicy,
-        /// The registry's users to try, in order.
+        /// The registry logins to try, in order.
         logins: Vec<Login>,
     },
 }
 
-/// A volume in a container.
+/// A volume mount in a container.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Mount {
     /// The volume's name in the pod.
     pub volume: String,
-    /// Where the container sees it.
+    /// The mount path in the container.
     pub path: String,
-    /// A path inside the volume instead of its root.
+    /// A path inside the volume to mount instead of its root.
     pub sub_path: Option<String>,
-    /// Whether writes fail.
     pub read_only: bool,
-    /// Whether mounts of the node made later show in the container, and its own on the node.
+    /// Whether later mounts propagate between the node and the container.
     pub propagation: Propagation,
 }
 
 /// `mountPropagation`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Propagation {
-    /// Neither way.
+    /// Mounts do not propagate.
     #[default]
     None,
-    /// The node's mounts show in the container.
+    /// The node's mounts propagate to the container.
     HostToContainer,
-    /// Both ways.
+    /// Mounts propagate in both directions.
     Bidirectional,
 }
 
@@ -227,15 +220,15 @@ pub enum Propagation {
 /// guests and to functions.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Security {
-    /// `runAsUser`; `None`: the image's.
+    /// `runAsUser`, or `None` for the image's user.
     pub user: Option<u32>,
-    /// `runAsGroup`; `None`: the image's, or root's.
+    /// `runAsGroup`, or `None` for the image's group, which defaults to root.
     pub group: Option<u32>,
-    /// `supplementalGroups`, and `fsGroup` behind them.
+    /// `supplementalGroups`, followed by `fsGroup`.
     pub groups: Vec<u32>,
     /// `privileged`.
     pub privileged: bool,
-    /// `capabilities.add`, as they are written in the pod.
+    /// `capabilities.add`, as written in the pod.
     pub added_capabilities: Vec<String>,
     /// `capabilities.drop`.
     pub dropped_capabilities: Vec<String>,
@@ -253,76 +246,76 @@ pub struct Security {
     pub unmasked: bool,
 }
 
-/// A profile of seccomp or AppArmor.
+/// A seccomp or AppArmor profile.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Profile {
-    /// The runtime's own.
+    /// The runtime's default profile.
     #[default]
     RuntimeDefault,
-    /// None.
+    /// No profile.
     Unconfined,
-    /// A profile of the node, by its name.
+    /// A named profile on the node.
     Localhost(String),
 }
 
-/// A container's standard input.
+/// A container's standard input and terminal settings.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Terminal {
-    /// `stdin`: it stays open for attaching clients.
+    /// `stdin`: standard input stays open for clients that attach.
     pub stdin: bool,
-    /// `stdinOnce`: it is closed when the first attached client leaves.
+    /// `stdinOnce`: standard input is closed when the first attached client disconnects.
     pub stdin_once: bool,
-    /// `tty`: it is a terminal, and the output with it.
+    /// `tty`: standard input and output are a terminal.
     pub tty: bool,
 }
 
-/// A container's resource limits. `None` is no limit.
+/// A container's resource limits. `None` means no limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Limits {
-    /// Bytes of memory; a container that grows beyond ends as `OOMKilled`.
+    /// The memory limit in bytes. A container that exceeds it terminates as `OOMKilled`.
     pub memory: Option<u64>,
-    /// `requests.memory` in bytes. When all guests' memory is used up, the guest furthest above its
-    /// request ends.
+    /// `requests.memory` in bytes. When the memory for all guests runs out, the guest furthest
+    /// above its request is killed.
     pub memory_request: u64,
-    /// Thousandths of a core.
+    /// The CPU limit in millicores.
     pub cpu_millis: Option<u64>,
-    /// `requests.cpu` in thousandths of a core: the container's weight under contention.
+    /// `requests.cpu` in millicores, which is the container's weight under contention.
     pub cpu_weight: u64,
-    /// Instructions for the container's whole life (`limits."coracle.dev/fuel"`).
+    /// The instruction budget for the container's lifetime (`limits."coracle.dev/fuel"`).
     pub fuel: Option<u64>,
     /// Instructions per second (`limits."coracle.dev/fuel-per-second"`).
     pub fuel_per_second: Option<u64>,
-    /// How willingly the kernel ends it when the machine is out of memory, from -1000 to 1000, by
-    /// the pod's QoS class.
+    /// The `oom_score_adj`, from -1000 to 1000, derived from the pod's QoS class. The kernel kills
+    /// containers with higher scores first.
     pub oom_score_adjust: i16,
-    /// The most processes and threads.
+    /// The maximum number of processes and threads.
     pub processes: Option<u32>,
-    /// The limits on the sum of the pod's containers. The runtime keeps those of the latest command
-    /// for the whole pod.
+    /// The limits on the pod's containers combined. The runtime applies those from the latest
+    /// command to the whole pod.
     pub shared: SharedLimits,
 }
 
-/// `spec.resources.limits` of a pod whose containers run side by side. `None` is no limit.
+/// `spec.resources.limits` of a pod with several concurrent containers. `None` means no limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SharedLimits {
-    /// Bytes of memory.
+    /// The memory limit in bytes.
     pub memory: Option<u64>,
-    /// Thousandths of a core.
+    /// The CPU limit in millicores.
     pub cpu_millis: Option<u64>,
 }
 
 impl SharedLimits {
-    /// Whether the pod has any such limit.
+    /// Returns whether any limit is set.
     pub fn are_set(self) -> bool {
         self != Self::default()
     }
 }
 
-/// Checks a new memory limit of the `"container"` or the `"pod"` against the bytes in use.
+/// Checks a new memory limit against the current usage. `subject` is `"container"` or `"pod"`.
 ///
 /// # Errors
 ///
-/// The kubelet's sentence, if the limit would end a running program.
+/// Returns the kubelet's message if the limit is below the usage.
 pub fn check_memory_limit(subject: &str, limit: Option<u64>, used: u64) -> Result<(), String> {
     match limit {
         Some(limit) if limit < used => Err(format!(
@@ -332,78 +325,70 @@ pub fn check_memory_limit(subject: &str, limit: Option<u64>, used: u64) -> Resul
     }
 }
 
-/// A container's expected course. Only a fake runtime needs it, because real programs decide when
-/// they end.
+/// How a container is expected to run. Only fake runtimes need this, because real programs decide
+/// for themselves when to exit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Course {
-    /// It runs until it is stopped.
+    /// Runs until it is stopped.
     #[default]
     Serves,
-    /// It does its work and ends: its pod's `restartPolicy` is `Never` or `OnFailure`.
+    /// Runs to completion, because the pod's `restartPolicy` is `Never` or `OnFailure`.
     Completes,
-    /// The containers behind it wait for its end: it is an init container.
+    /// An init container, which must exit before later containers start.
     Prepares,
-    /// It runs as long as the others do: it is a sidecar, or was added for debugging.
+    /// A sidecar or debugging container, which runs as long as the others do.
     Accompanies,
 }
 
-/// Further metadata of a pod, for runtimes that can show it to programs.
+/// Additional pod metadata, for runtimes that can expose it to programs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PodMetadata {
-    /// The node's name.
     pub node: String,
-    /// Its labels, as they are when the container is created.
+    /// The pod's labels at the time when the container is created.
     pub labels: BTreeMap<String, String>,
-    /// Its annotations, as they are when the container is created.
+    /// The pod's annotations at the time when the container is created.
     pub annotations: BTreeMap<String, String>,
 }
 
-/// Everything a runtime needs to create a container; references are resolved already.
+/// Everything that a runtime needs to create a container, with all references already resolved.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ContainerSpec {
-    /// Which instance.
     pub id: ContainerId,
-    /// The container's runtime; `None`: the sandbox's.
+    /// The container's runtime, or `None` for the sandbox's.
     #[serde(default)]
     pub runtime: Option<RuntimeKind>,
     /// The image as the pod names it.
     pub image: String,
-    /// `command` (empty: the image's own entry point).
+    /// `command`, or empty for the image's entry point.
     pub command: Vec<String>,
     /// `args`.
     pub args: Vec<String>,
-    /// The environment, in order, references expanded.
+    /// The environment variables in order, with references expanded.
     pub env: Vec<(String, String)>,
     /// `workingDir`.
     pub working_dir: Option<String>,
-    /// The volumes.
     pub mounts: Vec<Mount>,
-    /// The TCP ports that the container says it listens on; a `wasi:http` service is served on each
-    /// (none: 8080).
+    /// The TCP ports that the container declares. A `wasi:http` service is served on each, or on
+    /// 8080 if there are none.
     pub ports: Vec<u16>,
-    /// Its limits.
     pub limits: Limits,
-    /// Its disk limits, which never change.
+    /// The disk limits, which never change.
     #[serde(default)]
     pub storage: StorageLimits,
     /// `terminationMessagePath`.
     pub termination_message_path: String,
-    /// Its rights.
     pub security: Security,
-    /// Its standard input.
     pub terminal: Terminal,
-    /// `lifecycle.stopSignal`; `None`: the image's, or SIGTERM.
+    /// `lifecycle.stopSignal`, or `None` for the image's stop signal, which defaults to `SIGTERM`.
     pub stop_signal: Option<String>,
-    /// Its pod.
     #[serde(default)]
     pub pod: PodMetadata,
-    /// The container's expected course.
     #[serde(default)]
     pub course: Course,
 }
 
 impl ContainerSpec {
-    /// A container that runs this image's entry point, with defaults for everything else.
+    /// Creates a spec that runs this image's entry point, with defaults for everything else.
     pub fn new(id: ContainerId, image: impl Into<String>) -> Self {
         Self {
             id,

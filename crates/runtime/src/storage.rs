@@ -1,37 +1,36 @@
-//! The disk limits of a pod, and the reports of its disk usage. Logs do not count: they have a
-//! limit of their own.
+//! A pod's disk limits and disk usage. Logs do not count, because they have their own limit.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-/// The bytes that a WebAssembly container without `limits.ephemeral-storage` may keep outside
-/// volumes. An untrusted guest could fill the disk that holds the cluster's log otherwise.
+/// The number of bytes that a WebAssembly container without `limits.ephemeral-storage` may store
+/// outside its volumes. Otherwise an untrusted guest could fill the disk that holds the cluster's
+/// log.
 pub const GUEST_ROOT_BYTES_MAX: u64 = 1 << 30;
 
-/// The limits that follow from `limits.ephemeral-storage`, in bytes. A runtime that sees a
-/// container's writes fails them at these limits.
+/// The limits derived from `limits.ephemeral-storage`, in bytes. Runtimes that can see a
+/// container's writes fail those that exceed the limits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StorageLimits {
-    /// For the container's files outside volumes. `None`: [`GUEST_ROOT_BYTES_MAX`] for WebAssembly,
-    /// and otherwise no limit.
+    /// The limit on the container's files outside volumes. `None` means [`GUEST_ROOT_BYTES_MAX`]
+    /// for WebAssembly, and no limit otherwise.
     pub container: Option<u64>,
-    /// For those files of all the pod's containers, together with its `emptyDir` volumes. `None`:
-    /// no limit.
+    /// The limit on those files across all of the pod's containers, plus its `emptyDir` volumes.
+    /// `None` means no limit.
     pub pod: Option<u64>,
 }
 
-/// What some files take of a file system.
+/// The space that a set of files occupies on a file system.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Footprint {
-    /// Their bytes.
     pub bytes: u64,
-    /// The number of files, directories and symbolic links. All hard links of a file are one inode.
+    /// The number of files, directories and symlinks. All hard links to a file count as one.
     pub inodes: u64,
 }
 
 impl Footprint {
-    /// The sum, which stops at the largest number.
+    /// Returns the saturating sum.
     #[must_use]
     pub fn plus(self, other: Self) -> Self {
         Self {
@@ -40,7 +39,7 @@ impl Footprint {
         }
     }
 
-    /// The difference, which stops at zero.
+    /// Returns the saturating difference.
     #[must_use]
     pub fn minus(self, other: Self) -> Self {
         Self {
@@ -53,24 +52,24 @@ impl Footprint {
 /// The disk usage of the files that are removed with a pod.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StorageUse {
-    /// The bytes of its `emptyDir` volumes, by name.
+    /// The bytes in each `emptyDir` volume, by name.
     pub volumes: BTreeMap<String, u64>,
     /// The bytes that each container has written outside volumes.
     pub containers: BTreeMap<String, u64>,
     /// The inodes of all these files.
     pub inodes: u64,
-    /// Whether `inodes` lacks the containers' files outside volumes. Docker Engine reports only
-    /// their bytes.
+    /// Whether `inodes` omits the containers' files outside volumes. Docker Engine only reports
+    /// their size.
     pub has_uncounted_inodes: bool,
-    /// Whether the runtime fails the pod's writes at its limits, so that the agent need not evict
-    /// the pod for them.
+    /// Whether the runtime enforces the pod's limits by failing writes, so that the agent need not
+    /// evict the pod.
     pub is_enforced: bool,
-    /// Why some files are missing from the numbers, as a sentence for an Event.
+    /// The reason why some files were not counted, as a message for an Event.
     pub error: Option<String>,
 }
 
 impl StorageUse {
-    /// The bytes of all volumes and containers.
+    /// Returns the total bytes of all volumes and containers.
     pub fn total(&self) -> u64 {
         self.volumes
             .values()
@@ -82,11 +81,11 @@ impl StorageUse {
 /// The disk usage of a pod's claims.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClaimsUse {
-    /// All their files, whichever pod wrote them.
+    /// All files in the claims, whichever pod wrote them.
     pub total: Footprint,
-    /// What this pod has added to them, less what it has removed. `None`: the runtime does not see
-    /// the pod's writes.
+    /// The net amount that this pod has added, or `None` if the runtime cannot see the pod's
+    /// writes.
     pub added: Option<Footprint>,
-    /// Why some files are missing from the numbers, as a sentence for an Event.
+    /// The reason why some files were not counted, as a message for an Event.
     pub error: Option<String>,
 }

@@ -1,9 +1,9 @@
-//! The answers to commands about a pod or a container that the runtime does not have.
+//! Replies to commands about a pod or container that the runtime does not have.
 
 use coracle_runtime::{ContainerError, ContainerId, Exit, RuntimeCommand, RuntimeEvent};
 
-/// Answers a command about a pod without a sandbox. `None`: the command names no pod, or makes or
-/// removes the sandbox itself.
+/// Builds the reply to a command about a pod that has no sandbox. Returns `None` if the command is
+/// not about a pod, or creates or removes the sandbox itself.
 pub fn absent(command: RuntimeCommand) -> Option<RuntimeEvent> {
     let missing = || "the pod has no sandbox".to_owned();
     Some(match command {
@@ -39,8 +39,8 @@ pub fn absent(command: RuntimeCommand) -> Option<RuntimeEvent> {
     })
 }
 
-/// The end of a container that the runtime does not have, with the kubelet's reason for a lost
-/// container.
+/// Builds the exit event for a container that the runtime does not have, using the kubelet's reason
+/// for a lost container.
 pub fn absent_exit(id: ContainerId) -> RuntimeEvent {
     let reason = Some("ContainerStatusUnknown".to_owned());
     let message = Some("the container is not there".to_owned());

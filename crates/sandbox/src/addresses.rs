@@ -1,15 +1,16 @@
-//! The addresses and ephemeral ports of a pod on the virtual network. None of them is the operating
-//! system's.
+//! The addresses and ephemeral ports of a pod on the virtual network. None of them exists in the
+//! operating system.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::atomic::{AtomicU16, Ordering};
 
 /// The ephemeral ports, in Linux's range.
 pub const EPHEMERAL: std::ops::RangeInclusive<u16> = 32_768..=60_999;
-/// The source of a client without a cluster address: the node itself, for probes.
+/// The source address of a client that has no cluster address, such as the node when it runs a
+/// probe.
 pub(crate) const NODE: IpAddr = IpAddr::V4(Ipv4Addr::new(169, 254, 1, 1));
 
-/// Which of a pod's addresses.
+/// One of a pod's two interfaces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Side {
     /// The pod's address in the cluster.
@@ -19,7 +20,7 @@ pub enum Side {
 }
 
 impl Side {
-    /// The side at which a client arrives.
+    /// Returns the side on which a client with this source address arrives.
     pub fn of(from: Option<SocketAddr>) -> Self {
         if from.is_some_and(|from| from.ip().is_loopback()) {
             Self::Loopback
@@ -39,7 +40,6 @@ pub struct PodAddresses {
 }
 
 impl PodAddresses {
-    /// For a new pod with this address.
     pub fn new(address: IpAddr) -> Self {
         Self {
             address,
@@ -47,7 +47,7 @@ impl PodAddresses {
         }
     }
 
-    /// A port that was not given for a while.
+    /// Returns the next ephemeral port, in round-robin order.
     pub fn ephemeral(&self) -> u16 {
         let turn = |port: u16| {
             if port >= *EPHEMERAL.end() {
@@ -56,7 +56,7 @@ impl PodAddresses {
                 port + 1
             }
         };
-        // Both are the same closure's; an update that always succeeds.
+        // The closure always returns `Some`, so the update cannot fail.
         self.next
             .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |port| {
                 Some(turn(port))
@@ -64,7 +64,7 @@ impl PodAddresses {
             .unwrap_or_else(|port| port)
     }
 
-    /// The side of the pod that an address is, if it is one of its own.
+    /// Returns the side that an address belongs to, or `None` if it is not one of the pod's.
     pub fn side(&self, address: IpAddr) -> Option<Side> {
         let address = address.to_canonical();
         match address {
@@ -83,7 +83,8 @@ impl PodAddresses {
         }
     }
 
-    /// The client's address as the guest sees it: an address without a port is given one.
+    /// Returns the client's address as the guest sees it, assigning an ephemeral port if it has
+    /// none.
     pub fn named(&self, from: Option<SocketAddr>) -> SocketAddr {
         let mut from = from.unwrap_or((NODE, 0).into());
         if from.port() == 0 {

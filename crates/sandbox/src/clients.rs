@@ -10,15 +10,15 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crate::addresses::NODE;
 
-/// The connections of one address, of the 1,024 that a server has. It exceeds what one port of a
-/// node lets an address have.
+/// The maximum number of connections from one address, out of a server's 1,024. This is higher than
+/// the per-address limit of a single node port.
 const PER_ADDRESS_MAX: u32 = 896;
 
 /// The open connections of one server.
 #[derive(Debug, Default)]
 pub struct Clients(Mutex<BTreeMap<IpAddr, u32>>);
 
-/// One counted connection, until it is dropped.
+/// A guard that counts one connection until it is dropped.
 #[derive(Debug)]
 pub struct Counted {
     clients: Arc<Clients>,
@@ -26,8 +26,8 @@ pub struct Counted {
 }
 
 impl Clients {
-    /// Counts a connection. `None`: its address has too many. The node has no limit, because it
-    /// connects for all clients of an Ingress.
+    /// Counts a connection, or returns `None` if its address is at the limit. The node itself is
+    /// exempt, because it connects on behalf of all clients of an Ingress.
     pub fn enter(self: &Arc<Self>, from: Option<SocketAddr>) -> Option<Counted> {
         let address = from.map_or(NODE, |from| from.ip());
         let mut counts = self.counts();

@@ -2,14 +2,14 @@
 
 use coracle_runtime::{ContainerSpec, Sandbox};
 
-/// The variable that names the type of a terminal, and the type that the terminals of guests have.
+/// The environment variable for the terminal type, and its value for guests.
 const TERM: (&str, &str) = ("TERM", "xterm");
 
-/// The arguments of a container's program, its own name first.
+/// Returns the arguments of a container's program, starting with the program name.
 ///
-/// The container's `command` and `args` replace the image's `entrypoint` and `cmd` as in
-/// Kubernetes. Where neither names the program, its name is that of the container, because programs
-/// expect a first argument.
+/// As in Kubernetes, the container's `command` and `args` replace the image's `entrypoint` and
+/// `cmd`. If none of these names a program, the container's name is used, because programs expect a
+/// first argument.
 pub fn arguments(spec: &ContainerSpec, entrypoint: &[String], cmd: &[String]) -> Vec<String> {
     let program = match (spec.command.as_slice(), entrypoint) {
         ([], []) if !cmd.is_empty() => &[],
@@ -17,6 +17,7 @@ pub fn arguments(spec: &ContainerSpec, entrypoint: &[String], cmd: &[String]) ->
         ([], entrypoint) => entrypoint,
         (command, _) => command,
     };
+    // As in Kubernetes, setting `command` also discards the image's `cmd`.
     let further = if spec.command.is_empty() && spec.args.is_empty() {
         cmd
     } else {
@@ -25,8 +26,8 @@ pub fn arguments(spec: &ContainerSpec, entrypoint: &[String], cmd: &[String]) ->
     program.iter().chain(further).cloned().collect()
 }
 
-/// The working directory that the container or else its image names, as an [`absolute`] path.
-/// `None`: neither names one, and it is `/`.
+/// Returns the container's working directory, or else the image's, as an [`absolute`] path. `None`
+/// means that neither sets one, so it is `/`.
 pub fn working_dir(spec: &ContainerSpec, of_image: &str) -> Option<String> {
     spec.working_dir
         .as_deref()
@@ -36,7 +37,7 @@ pub fn working_dir(spec: &ContainerSpec, of_image: &str) -> Option<String> {
         .map(absolute)
 }
 
-/// A guest's path from its root, without `.`, `..` and empty parts.
+/// Normalizes a guest's path to an absolute one without `.`, `..` or empty components.
 pub fn absolute(path: &str) -> String {
     let mut parts = Vec::new();
     for part in path.split('/') {
@@ -49,9 +50,11 @@ pub fn absolute(path: &str) -> String {
     format!("/{}", parts.join("/"))
 }
 
-/// The variables of a container's program: `HOSTNAME`, which container runtimes set, those of the
-/// image (`NAME=value`), and those of the container, which replace the others of the same name.
-/// `PWD` names a `workingDir`, because wasi-libc starts every program in `/`.
+/// Returns the environment variables of a container's program.
+///
+/// These are `HOSTNAME`, which container runtimes set, then the image's variables (`NAME=value`),
+/// and then the container's, which override any others with the same name. `PWD` is set to the
+/// `workingDir`, because wasi-libc starts every program in `/`.
 pub fn environment(
     spec: &ContainerSpec,
     sandbox: &Sandbox,
@@ -76,7 +79,7 @@ pub fn environment(
     env
 }
 
-/// Sets `TERM` for a program with a terminal, unless the variable is there.
+/// Sets `TERM` for a program with a terminal, unless it is already set.
 pub fn name_terminal(env: &mut Vec<(String, String)>) {
     if env.iter().all(|(name, _)| name != TERM.0) {
         env.push((TERM.0.to_owned(), TERM.1.to_owned()));

@@ -1,8 +1,8 @@
-//! The budget of guests for this process's file descriptors: open files and folders, and sockets
-//! that may leave the process.
+//! The guests' budget of this process's file descriptors. It covers open files and directories, and
+//! sockets that may leave the process.
 //!
-//! The limit is the process's, so all its runtimes share one budget. The rest stays for the API's
-//! connections, the log and the Services' ports.
+//! The limit applies to the whole process, so all of its runtimes share one budget. The remaining
+//! descriptors are reserved for API connections, the log and Service ports.
 
 use std::fs::File;
 use std::io;
@@ -14,30 +14,30 @@ use std::task::{Context, Poll};
 use coracle_runtime::{ByteStream, Connecting, OpenError, OpenErrorKind};
 use futures_io::{AsyncRead, AsyncWrite};
 
-/// Guests leave half of the limit to the node, and at most this many: the API's 4,096 connections,
-/// and as many again.
+/// The node reserves half of the descriptor limit for itself, up to this many. That covers the
+/// API's 4,096 connections twice over.
 const RESERVED_MAX: usize = 8_192;
-/// The descriptors that a pod gets as long as the budget has any.
+/// The number of descriptors that any pod can get, as long as the budget has some left.
 const POD_SHARE_MIN: usize = 16;
-/// The most that new pods leave of the limit.
+/// The maximum number of descriptors that must remain free for a new pod to be admitted.
 #[cfg(unix)]
 const KEPT_MAX: usize = 1_024;
 
-/// The descriptors of all guests.
+/// The number of descriptors that all guests hold.
 static USED: AtomicUsize = AtomicUsize::new(0);
-/// The files that guests opened. Streams share a file with its handle, so only the last reference
-/// tells when it closes.
+/// The files that guests have opened. Streams share a file with its handle, so a file is closed
+/// only when its last reference is dropped.
 static FILES: Mutex<Vec<(Weak<File>, Permit)>> = Mutex::new(Vec::new());
 
-/// The descriptors of one pod.
+/// Counts the descriptors of one pod.
 #[derive(Clone, Debug, Default)]
 pub struct OpenFiles(Arc<AtomicUsize>);
 
-/// The right to one descriptor, until this is dropped.
+/// Permission to hold one descriptor, until this is dropped.
 #[derive(Debug)]
 pub struct Permit(OpenFiles);
 
-/// A pod has its share of the descriptors.
+/// A pod has used up its share of the descriptors.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "the node runs out of open files, and {0} of them are this pod's; start it with a higher limit (ulimit -n)"
@@ -57,8 +57,9 @@ impl From<TooMany> for OpenError {
 }
 
 impl OpenFiles {
-    /// A permit for one more descriptor.
+    /// Acquires a permit for one more descriptor.
     pub fn acquire(&self) -> Result<Permit, TooMany> {
+        // Closed files release their permits lazily, so sweep them before giving up.
         self.try_acquire().or_else(|_| {
             forget_closed(&mut files());
             self.try_acquire()
@@ -68,6 +69,7 @@ impl OpenFiles {
     fn try_acquire(&self) -> Result<Permit, TooMany> {
         let used = USED.fetch_add(1, Ordering::Relaxed);
         let own = self.0.fetch_add(1, Ordering::Relaxed);
+        // Create the permit before checking, so that dropping it undoes the increments on failure.
         let permit = Permit(self.clone());
         if admits(limit(), used, own) {
             Ok(permit)
@@ -76,7 +78,7 @@ impl OpenFiles {
         }
     }
 
-    /// Dials under a permit, which the stream keeps.
+    /// Acquires a permit and dials. The returned stream holds the permit.
     pub fn dial(&self, dial: impl FnOnce() -> Connecting) -> Connecting {
         let dialing = self.acquire().map(|permit| (dial(), permit));
         Box::pin(async move {
@@ -95,7 +97,8 @@ impl Permit {
         let mut files = files();
         if files.len() == files.capacity() {
             forget_closed(&mut files);
-            // The next sweep waits for as many new files as this one kept.
+            // Double the capacity that is still in use, so that sweeps take amortized constant
+            // time.
             let kept = files.len();
             files.reserve(kept);
         }
@@ -118,10 +121,11 @@ fn forget_closed(files: &mut Vec<(Weak<File>, Permit)>) {
     files.retain(|(file, _)| file.strong_count() > 0);
 }
 
-/// Whether a pod with `own` descriptors gets another, while all guests have `used`.
+/// Returns whether a pod that holds `own` descriptors may have another, when all guests together
+/// hold `used`.
 ///
-/// A large pod must leave as many free as it has, so each greedy pod leaves room for the next one.
-/// The last quarter is for small pods.
+/// A large pod must leave as many descriptors free as it holds, so each greedy pod leaves room for
+/// the next. The last quarter of the budget is reserved for small pods.
 fn admits(limit: usize, used: usize, own: usize) -> bool {
     let budget = limit - RESERVED_MAX.min(limit / 2);
     let free = budget.saturating_sub(used);
@@ -140,29 +144,29 @@ fn limit() -> usize {
         .unwrap_or(usize::MAX)
 }
 
-/// Elsewhere the system has no such limit.
+/// Other systems have no such limit.
 #[cfg(not(unix))]
 fn limit() -> usize {
     usize::MAX
 }
 
-/// Whether the process as a whole nears its limit, so that a new pod would take the node's last
+/// Returns whether the process is so close to its limit that a new pod would take the node's last
 /// descriptors.
 ///
-/// A new file gets the lowest free descriptor, so its number tells how many are open.
+/// A new file gets the lowest free descriptor, so its number indicates how many are open.
 #[cfg(unix)]
 pub fn are_scarce() -> bool {
     use std::os::fd::AsRawFd as _;
 
     let limit = limit();
     let bound = limit - KEPT_MAX.min(limit / 8);
-    // The one folder that is always there.
+    // The root is the one directory that always exists.
     File::open("/").map_or(true, |next| {
         usize::try_from(next.as_raw_fd()).is_ok_and(|next| next >= bound)
     })
 }
 
-/// Elsewhere the system has no such limit.
+/// Other systems have no such limit.
 #[cfg(not(unix))]
 pub fn are_scarce() -> bool {
     false

@@ -10,14 +10,15 @@ use std::path::{Component, Path, PathBuf};
 
 use coracle_os::names;
 
-/// The most bytes of a termination message that are read, as in Kubernetes.
+/// The maximum number of bytes read from a termination message, as in Kubernetes.
 pub const TERMINATION_MESSAGE_MAX: u64 = 4_096;
 
 /// Checks that a path from a manifest stays inside the directory that it is joined to.
 ///
 /// # Errors
 ///
-/// When the path is empty, absolute, has `..`, or has a name that this system treats specially.
+/// Fails if the path is empty or absolute, contains `..`, or has a name that this system treats
+/// specially.
 pub fn relative(path: &str) -> Result<&Path, String> {
     names::check(path).map_err(|error| error.to_string())?;
     let stays_inside = Path::new(path)
@@ -34,7 +35,7 @@ pub fn relative(path: &str) -> Result<&Path, String> {
 ///
 /// # Errors
 ///
-/// When it has several components, or is not [`relative`].
+/// Fails if the name has several components, or is not [`relative`].
 pub fn one_component(name: &str) -> Result<&Path, String> {
     let path = relative(name)?;
     if path.components().count() == 1 {
@@ -48,7 +49,7 @@ pub fn one_component(name: &str) -> Result<&Path, String> {
 ///
 /// # Errors
 ///
-/// When the container's name is not [a file name](one_component).
+/// Fails if the container's name is not [a file name](one_component).
 pub fn container_dir(pod_dir: &Path, container: &str, instance: u32) -> Result<PathBuf, String> {
     let name = one_component(container)?;
     Ok(pod_dir
@@ -82,7 +83,7 @@ pub enum FileKind {
 }
 
 impl FileKind {
-    /// The kubelet's message for a host path that is missing, or is of another kind than this.
+    /// Returns the kubelet's message for a host path that is missing or is of a different kind.
     pub fn mismatch(self, path: &Path) -> String {
         format!(
             "hostPath type check failed: {} is not a {self}",
@@ -103,17 +104,18 @@ impl fmt::Display for FileKind {
     }
 }
 
-/// What the field `hostPath.type` asks of a path.
+/// The requirements that the `hostPath.type` field places on a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HostPathType {
-    /// What must be at the path. `None` accepts anything.
+    /// The kind of file that must exist at the path. `None` accepts anything.
     pub requires: Option<FileKind>,
     /// What the runtime creates if nothing is there: a directory or an empty file.
     pub creates: Option<FileKind>,
 }
 
 impl HostPathType {
-    /// An empty field. A missing path becomes a directory, as under a kubelet.
+    /// The behavior for an empty field. A missing path is created as a directory, as with a
+    /// kubelet.
     pub const UNSET: Self = Self {
         requires: None,
         creates: Some(FileKind::Directory),

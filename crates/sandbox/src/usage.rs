@@ -1,8 +1,8 @@
 //! The disk usage of pods.
 //!
-//! The node carries out every write of a WebAssembly guest, so it counts there and fails a write at
-//! a limit: see [`Meter`]. It does not see the writes of containers and functions, so it walks
-//! their directories: see [`measure`]. The same walk gives a meter its first count.
+//! The node performs every write of a WebAssembly guest, so it can count each one and fail it at a
+//! limit: see [`Meter`]. It does not see the writes of containers and functions, so it walks their
+//! directories instead: see [`measure`]. The same walk gives a meter its initial count.
 
 mod budget;
 mod file;

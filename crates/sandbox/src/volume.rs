@@ -1,9 +1,9 @@
-//! Volumes and the other files of a pod: folders below the pod's own, opened for guests as
-//! preopens.
+//! A pod's volumes and other files. They are subdirectories of the pod's own directory, and guests
+//! get them as preopens.
 //!
-//! WASI gives guests folders, never single files. [`Mounts`] leads a guest from a file's mount
-//! point to the file in its volume. The termination message is in the container's private root.
-//! Where the root is read-only, it gets a folder of its own.
+//! WASI gives guests only directories, never single files, so [`Mounts`] redirects a file's mount
+//! point to the file in its volume. The termination message is in the container's private root or,
+//! if the root is read-only, in a directory of its own.
 
 mod changes;
 mod mounts;
@@ -32,23 +32,23 @@ use crate::pod_files::{
 };
 use crate::usage::{Meter, PodUsage, measure_volumes};
 
-/// The folder of a pod.
+/// A pod's directory on the node.
 #[derive(Clone, Debug)]
 pub struct PodDir(pub PathBuf);
 
-/// What a pod has of the node's files, outside of its own folder.
+/// The node's file resources that a pod uses outside its own directory.
 #[derive(Clone, Debug, Default)]
 pub struct NodeFiles {
-    /// Its volumes of type `hostPath`, by name: the path, and the paths to hide.
+    /// The pod's `hostPath` volumes by name, each with its path and the paths to hide.
     host_paths: BTreeMap<String, (PathBuf, Vec<PathBuf>)>,
-    /// Its budget of file descriptors.
+    /// The pod's file descriptor budget.
     pub open: OpenFiles,
-    /// Its disk usage. `None`: the node does not see the pod's writes.
+    /// The pod's disk usage, or `None` if the node does not see the pod's writes.
     pub usage: Option<Arc<PodUsage>>,
 }
 
 impl NodeFiles {
-    /// Takes note of a volume, if it is a path of the node.
+    /// Records a volume if it is a `hostPath`.
     pub fn note(&mut self, volume: &str, source: &VolumeSource) {
         if let VolumeSource::HostPath {
             path, protected, ..
@@ -63,9 +63,9 @@ impl NodeFiles {
 /// The files of a container.
 #[derive(Debug)]
 pub struct Prepared {
-    /// The folders and files that it sees.
+    /// The directories and files that the container sees.
     pub mounts: Arc<Mounts>,
-    /// Where it may leave its termination message.
+    /// The file in which the container may leave its termination message.
     pub termination_message: PlacedFile,
 }
 
@@ -76,32 +76,32 @@ pub struct PlacedFile {
     path: PathBuf,
 }
 
-/// A folder that a guest sees.
+/// A directory that is preopened for a guest.
 #[derive(Clone, Debug)]
 pub struct Preopen {
-    /// The folder on this machine.
+    /// The directory on the host.
     pub folder: Folder,
-    /// Where the guest sees it.
+    /// The path at which the guest sees the directory.
     pub guest: String,
-    /// Whether writes fail.
     pub read_only: bool,
 }
 
-/// A folder of this machine that guests see.
+/// A host directory that guests can access.
 #[derive(Clone, Debug)]
 pub struct Folder {
-    /// Where it is.
+    /// The path on the host.
     pub host: PathBuf,
-    /// Holds the folder open if a guest could replace it. `host` then leads to the opened folder.
+    /// Keeps the directory open if a guest could replace it. `host` then refers to the opened
+    /// directory.
     held: Option<Arc<(Dir, Permit)>>,
-    /// The descriptor that the container's running components have of it.
+    /// The descriptor that the container's running components share for this directory.
     pub in_use: Arc<Mutex<Weak<fs::File>>>,
-    /// Counts the guests' changes in it. `None`: they are not counted.
+    /// Counts the guests' changes, or `None` if the directory is not metered.
     pub meter: Option<Meter>,
 }
 
 impl From<PathBuf> for Folder {
-    /// A folder whose name no guest can change.
+    /// Wraps a directory that no guest can rename or replace.
     fn from(host: PathBuf) -> Self {
         Self::counted(host, None)
     }
@@ -117,7 +117,7 @@ impl Folder {
         }
     }
 
-    /// A folder inside a volume, where guests control the names.
+    /// Wraps a directory inside a volume, where guests control the names.
     fn inside(dir: Dir, path: &Path, meter: Option<Meter>, open: &OpenFiles) -> io::Result<Self> {
         Ok(Self {
             host: path_of_open(&dir, path)?,
@@ -127,7 +127,7 @@ impl Folder {
         })
     }
 
-    /// Opens the folder so that no link leads out of it.
+    /// Opens the directory as a capability, so that no link can escape from it.
     pub fn open(&self) -> io::Result<Dir> {
         match &self.held {
             Some(held) => held.0.try_clone(),
@@ -137,17 +137,17 @@ impl Folder {
 }
 
 impl PodDir {
-    /// Makes the folder, for this user alone.
+    /// Creates the directory, accessible only to this user.
     pub fn create(&self) -> io::Result<()> {
         folders::create_private_dir(&self.0)
     }
 
-    /// Removes the folder with all its contents.
+    /// Removes the directory and all its contents.
     pub fn remove(&self) -> io::Result<()> {
         folders::remove_dir(&self.0)
     }
 
-    /// Makes a volume or replaces its contents.
+    /// Creates a volume, or replaces its contents.
     pub fn write_volume(&self, volume: &str, source: &VolumeSource) -> Result<(), String> {
         let name = one_component(volume)?;
         match source {
@@ -166,8 +166,8 @@ impl PodDir {
         }
     }
 
-    /// Begins to count a volume that [`Self::write_volume`] has made, or changes its limit. It
-    /// walks the files that are there.
+    /// Starts metering a volume that [`Self::write_volume`] has created, or changes its limit. This
+    /// walks the existing files.
     pub fn count_volume(
         &self,
         volume: &str,
@@ -189,23 +189,23 @@ impl PodDir {
         }
     }
 
-    /// Removes the roots of all containers, which must have ended.
+    /// Removes the roots of all containers, which must have exited.
     pub fn remove_roots(&self) -> io::Result<()> {
         folders::remove_dir(&self.0.join("containers"))
     }
 
-    /// Volumes that guests write to.
+    /// The directory for volumes that guests write to.
     fn scratch(&self) -> PathBuf {
         self.0.join("volumes")
     }
 
-    /// Volumes whose files come from the cluster: guests only read them, even through a writable
-    /// mount.
+    /// The directory for volumes whose files come from the cluster. Guests can only read them, even
+    /// through a writable mount.
     pub fn given(&self) -> PathBuf {
         self.0.join("files")
     }
 
-    /// Finds or makes everything that a container mounts. Its root starts empty.
+    /// Finds or creates everything that a container mounts. The container's root starts empty.
     pub fn prepare(
         &self,
         spec: &ContainerSpec,
@@ -214,8 +214,8 @@ impl PodDir {
         self.prepare_from(None, spec, node)
     }
 
-    /// The same, with a root that starts as a copy of the folder `image`. Links that could lead out
-    /// of that folder are an error.
+    /// Like [`Self::prepare`], but the root starts as a copy of the directory `image`. Fails if
+    /// that contains a link that could escape from it.
     pub fn prepare_from(
         &self,
         image: Option<&Path>,
@@ -226,6 +226,7 @@ impl PodDir {
         let meter = node.usage.as_ref().map(|usage| usage.new_root(spec));
         let mut mounts = Mounts::default();
         let mut single_files = Vec::new();
+        // Register all protected paths before resolving any mount, so that no mount can expose one.
         for (_, protected) in spec
             .mounts
             .iter()
@@ -252,11 +253,11 @@ impl PodDir {
             .map_err(ContainerError::Create)
     }
 
-    /// Makes an empty directory for a container's instance, in the place of the last one.
+    /// Creates an empty directory for a container's instance, and removes that of the previous one.
     fn renew_container(&self, spec: &ContainerSpec) -> Result<PathBuf, String> {
         let own = container_dir(&self.0, &spec.id.container, spec.id.instance)?;
-        // After a restart of the node, the same instance's folder may exist, with a guest's links
-        // in it.
+        // After a restart of the node, this instance's directory may already exist and contain
+        // links that a guest created.
         for old in [
             &container_dir(
                 &self.0,
@@ -288,6 +289,7 @@ impl PodDir {
         if mounts.innermost(&message).is_none() {
             let parent = message.parent().unwrap_or(&message).to_string_lossy();
             let mut folder = root.folder(&parent)?;
+            // The termination message must be writable even if the root is not.
             if root.preopen().read_only && parent != "/" {
                 folder = own.join("message");
                 fs::create_dir(&folder).map_err(|error| format!("make {parent}: {error}"))?;
@@ -326,13 +328,13 @@ impl PodDir {
         })
     }
 
-    /// Walks the files of a pod whose writes the node does not see, without the files that the
-    /// cluster gave it.
+    /// Measures a pod whose writes the node does not see, by walking its files. Files provided by
+    /// the cluster are excluded.
     pub fn used(&self) -> StorageUse {
         let mut used = measure_volumes(&self.scratch());
         let roots = measure_volumes(&self.0.join("containers"));
         for (name, bytes) in roots.volumes {
-            // A folder is of one instance: `name-0`.
+            // Each directory belongs to one instance, and is named like `name-0`.
             let container = name
                 .rsplit_once('-')
                 .map_or(name.as_str(), |(container, _)| container);
@@ -343,7 +345,8 @@ impl PodDir {
         used
     }
 
-    /// The folder or the file of a mount. `copy` is a new folder for a file from the cluster.
+    /// Resolves a mount to a directory or a file. A single file from the cluster is copied into the
+    /// new directory `copy`.
     fn mounted(
         &self,
         mount: &Mount,
@@ -383,11 +386,12 @@ impl PodDir {
                 read_only,
             })
         };
+        // A whole volume with nothing to hide can be mounted by path.
         if sub_path.is_none() && !is_exposed {
             return Ok(folder(Folder::counted(root, meter)));
         }
-        // Guests may have put links into the path, and may do so at this moment: the mount holds
-        // what was opened and checked.
+        // Guests may have put links in the path, and may be doing so right now. The mount therefore
+        // keeps the handle that was opened and checked.
         let mut found = if is_exposed {
             mounts.resolve_host_path(&root, Access::Follow)
         } else {
@@ -409,6 +413,7 @@ impl PodDir {
                     Access::Follow,
                 );
                 match existing.and_then(|found| found.metadata().map(|_| found)) {
+                    // As in Kubernetes, a missing `subPath` is created as a directory.
                     Err(error) if error.kind() == io::ErrorKind::NotFound => mounts.resolve(
                         volume.open_dir()?,
                         false,
@@ -447,15 +452,15 @@ enum Mounted {
     File(MountedFile),
 }
 
-/// A path to the opened folder, even if its original path was replaced.
+/// Returns a path that refers to the opened directory, even if its original path is replaced.
 #[cfg(target_os = "linux")]
 #[expect(clippy::unnecessary_wraps, reason = "it fails on macOS")]
 fn path_of_open(dir: &Dir, _path: &Path) -> io::Result<PathBuf> {
     Ok(format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(dir)).into())
 }
 
-/// On macOS no path leads through `/dev/fd`, but one may begin with a device and an inode (Apple's
-/// QA1113).
+/// On macOS, paths cannot pass through `/dev/fd`, but they can start with a device and an inode
+/// number (Apple's QA1113).
 #[cfg(target_os = "macos")]
 fn path_of_open(dir: &Dir, _path: &Path) -> io::Result<PathBuf> {
     use cap_std::fs::MetadataExt as _;
@@ -463,8 +468,8 @@ fn path_of_open(dir: &Dir, _path: &Path) -> io::Result<PathBuf> {
         .map(|found| format!("/.vol/{}/{}", found.dev(), found.ino()).into())
 }
 
-/// Windows moves no folder that is open or holds an open one. A link could be replaced, so the path
-/// has none.
+/// Windows cannot move a directory that is open or contains an open one. A link could still be
+/// replaced, so the path is canonicalized.
 #[cfg(windows)]
 fn path_of_open(dir: &Dir, path: &Path) -> io::Result<PathBuf> {
     let direct = path.canonicalize()?;
@@ -475,7 +480,7 @@ fn path_of_open(dir: &Dir, path: &Path) -> io::Result<PathBuf> {
     .map(|()| direct)
 }
 
-/// Copies a file with its mode into a new folder.
+/// Copies a file, with its mode, into a new directory.
 fn copy_into(file: &Location, folder: &Path) -> io::Result<Folder> {
     fs::create_dir(folder)?;
     let mut from = file.open_file()?.into_std();
@@ -485,8 +490,8 @@ fn copy_into(file: &Location, folder: &Path) -> io::Result<Folder> {
     Ok(folder.to_owned().into())
 }
 
-/// The mount point of a file. As under a kubelet it is an empty file, so that a listing shows it. A
-/// read-only volume gets none.
+/// Creates the mount point for a single file. As with a kubelet, it is an empty file, so that it
+/// appears in listings. No file is created in a read-only volume.
 fn mount_point(mounts: &mut Mounts, root: &Root, path: &Path) -> io::Result<Location> {
     let (parent, name) = path
         .parent()
@@ -505,7 +510,7 @@ fn mount_point(mounts: &mut Mounts, root: &Root, path: &Path) -> io::Result<Loca
         in_root()?;
     }
     let point = match mounts.locate(parent, Access::CreateFolders) {
-        // Like the root's other mount points, this one does not count.
+        // Like the root's other mount points, this one is not metered.
         Ok(folder) if is_in_root => Location {
             name: name.to_owned(),
             read_only: false,
@@ -516,7 +521,8 @@ fn mount_point(mounts: &mut Mounts, root: &Root, path: &Path) -> io::Result<Loca
             name: name.to_owned(),
             ..folder
         },
-        // A read-only volume lacks the folder, so the root's folder of that name covers the place.
+        // The directory is missing from a read-only volume, so mount the root's directory of that
+        // name in its place.
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             let folder = in_root()?;
             let dir = folder.open()?;
@@ -534,7 +540,7 @@ fn mount_point(mounts: &mut Mounts, root: &Root, path: &Path) -> io::Result<Loca
         }
         Err(error) => return Err(error),
     };
-    // The name itself may be a protected one.
+    // Resolve the name only to check that it is not a protected path.
     mounts.resolve(
         point.dir.try_clone()?,
         point.read_only,
@@ -558,8 +564,8 @@ fn mount_point(mounts: &mut Mounts, root: &Root, path: &Path) -> io::Result<Loca
     Ok(point)
 }
 
-/// Reads a container's termination message. A guest may have put anything in its place: only a file
-/// inside of the folder is read.
+/// Reads a container's termination message. A guest may have replaced it with anything, so only a
+/// regular file inside the mount is read.
 pub fn termination_message(file: &PlacedFile) -> Option<String> {
     let file = file
         .mounts
@@ -569,13 +575,14 @@ pub fn termination_message(file: &PlacedFile) -> Option<String> {
     read_termination_message(file)
 }
 
-/// Writes each file whole or not at all, then removes those that are not among them. The folder
-/// stays the same one, so a guest that has it open sees the new contents.
+/// Writes each file atomically, then removes any that are not in `contents`. The directory itself
+/// is kept, so a guest that has it open sees the new contents.
 fn replace_files(dir: &Path, contents: &[VolumeFile]) -> Result<(), String> {
     let failed = |path: &Path| {
         let path = path.display().to_string();
         move |error: io::Error| format!("write {path}: {error}")
     };
+    // On a case-insensitive file system, one of two such files would overwrite the other.
     let mut seen = BTreeMap::new();
     for VolumeFile { path, .. } in contents {
         if let Some(other) = seen
@@ -593,8 +600,8 @@ fn replace_files(dir: &Path, contents: &[VolumeFile]) -> Result<(), String> {
         let path = dir.join(relative(&file.path)?);
         let parent = path.parent().unwrap_or(dir);
         fs::create_dir_all(parent).map_err(failed(parent))?;
-        // Not made durable: the agent writes it again after a restart, and a pod's start would wait
-        // for the disk.
+        // The file is not synced: the agent rewrites it after a restart, and syncing would slow
+        // down pod startup.
         if fs::read(&path).ok().as_deref() != Some(&*file.contents) {
             folders::replace(&path, &file.contents, file.mode).map_err(failed(&path))?;
         }
@@ -620,8 +627,8 @@ fn remove_unwanted(dir: &Path, wanted: &BTreeSet<PathBuf>) -> io::Result<()> {
     Ok(())
 }
 
-/// The kubelet's checks of `hostPath.type`. The runtime neither measures such a volume nor removes
-/// it with the pod.
+/// Performs the kubelet's checks of `hostPath.type`. The runtime neither measures such a volume nor
+/// removes it with the pod.
 fn host_path(path: &Path, expects: &str, protected: &[PathBuf]) -> Result<(), String> {
     let shown = path.display();
     let is_supported = |wanted: &HostPathType| {

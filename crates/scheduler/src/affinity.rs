@@ -1,8 +1,8 @@
 //! The cluster-wide inputs for filtering and scoring one pod: topology spread, affinity and
 //! anti-affinity.
 //!
-//! All inputs are sums over the placed pods. The first pod of a template counts them, and each
-//! later placement adjusts them.
+//! All inputs are sums over the placed pods. They are computed for the first pod of a template, and
+//! each later placement updates them incrementally.
 
 use std::collections::BTreeMap;
 
@@ -11,8 +11,8 @@ use crate::filter::{matches_node_affinity, tolerates_node};
 use crate::pod_info::PodInfo;
 use crate::terms::{PodTerm, Spread};
 
-/// Sums by topology key and value: all nodes with this label are one domain. A sum of zero has no
-/// entry.
+/// Sums per topology domain, keyed by label key and value. All nodes with the same label form one
+/// domain. Sums of zero are not stored.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Domains(BTreeMap<String, BTreeMap<String, i64>>);
 
@@ -49,11 +49,11 @@ fn adjust<K: Ord + Clone>(sums: &mut BTreeMap<K, i64>, key: &K, amount: i64) {
     }
 }
 
-/// How many pods that a constraint selects each domain of its topology has.
+/// The number of pods that a spread constraint selects in each domain of its topology.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct SpreadCounts {
     pub(crate) counts: BTreeMap<String, i64>,
-    /// How many domains have each count.
+    /// The number of domains with each count, which makes the minimum cheap to find.
     domains: BTreeMap<i64, i64>,
 }
 
@@ -77,7 +77,8 @@ impl SpreadCounts {
         Self { counts, domains }
     }
 
-    /// The least that any domain has; zero while there are fewer domains than there must be.
+    /// Returns the lowest count of any domain, or zero if there are fewer domains than
+    /// `minDomains`.
     pub(crate) fn least(&self, constraint: &Spread) -> i64 {
         if self.counts.len() < constraint.min_domains {
             return 0;
@@ -88,22 +89,22 @@ impl SpreadCounts {
     }
 }
 
-/// The spread and affinities of the cluster, as they affect one pod.
+/// The state of the cluster that matters for one pod's topology spread and affinities.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Surroundings {
-    /// For each of the pod's constraints, in order.
+    /// The counts for each of the pod's spread constraints, in order.
     pub(crate) spread: Vec<SpreadCounts>,
-    /// Domains that pods with required anti-affinity to this one keep it out of.
+    /// Domains where another pod's required anti-affinity excludes this pod.
     pub(crate) repelled_by_others: Domains,
-    /// Domains with pods that this one keeps away from.
+    /// Domains that this pod's required anti-affinity excludes.
     pub(crate) repelled: Domains,
-    /// For each of the pod's required terms, the domains with a pod that matches.
+    /// For each of the pod's required affinity terms, the domains with a matching pod.
     pub(crate) attracted: Vec<Domains>,
-    /// The pod matches all its own required terms.
+    /// Whether the pod matches all of its own required affinity terms.
     attracts_itself: bool,
-    /// How much each domain is preferred.
+    /// The summed preference weight of each domain.
     pub(crate) preferred: Domains,
-    /// The interfaces that the pod's node must offer, by their labels.
+    /// The interfaces that the pod's node must offer, keyed by node label.
     pub(crate) imports: BTreeMap<String, String>,
 }
 
@@ -120,6 +121,7 @@ impl Surroundings {
             imports: cluster.imports_of(pod),
             ..Self::default()
         };
+        // A pod without terms is only affected by other pods that have terms, so skip the rest.
         if pod.has_pod_terms() {
             for (node, other) in cluster.placed() {
                 surroundings.weigh(cluster, pod, node, other, 1);
@@ -132,12 +134,14 @@ impl Surroundings {
         surroundings
     }
 
-    /// No other pod matches, and the pod itself does: the first of a group that keeps together.
+    /// Returns whether the pod matches its own affinity terms and no other pod does. The first pod
+    /// of such a group may go anywhere, or the group could never start.
     pub(crate) fn is_first_of_group(&self) -> bool {
         self.attracts_itself && self.attracted.iter().all(Domains::is_empty)
     }
 
-    /// Counts another pod that came to a node (`sign` is 1) or left it (-1).
+    /// Updates the sums for another pod that was added to a node (`sign` is 1) or removed from it
+    /// (-1).
     pub(crate) fn follow(
         &mut self,
         cluster: &ClusterView,
@@ -159,8 +163,8 @@ impl Surroundings {
         }
     }
 
-    /// Matches the terms of both pods against each other. The other's required affinity counts as a
-    /// preference of weight 1.
+    /// Matches the terms of both pods against each other. The other pod's required affinity counts
+    /// as a preference with weight 1.
     fn weigh(
         &mut self,
         cluster: &ClusterView,
@@ -217,7 +221,8 @@ fn means(cluster: &ClusterView, term: &PodTerm, pod: &PodInfo) -> bool {
     )
 }
 
-/// The domain of a node in a constraint's topology; `None` where the constraint ignores the node.
+/// Returns a node's domain in a constraint's topology, or `None` if the constraint ignores the
+/// node.
 fn domain<'a>(pod: &PodInfo, constraint: &Spread, node: &'a Node) -> Option<&'a String> {
     let counted = (!constraint.honors_affinity || matches_node_affinity(pod, node))
         && (!constraint.honors_taints || tolerates_node(pod, node));

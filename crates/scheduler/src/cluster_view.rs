@@ -1,4 +1,4 @@
-//! The nodes with their pods' requests, kept up to date change by change.
+//! The scheduler's cache of nodes and their pods' requests, updated incrementally.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,9 +17,10 @@ use crate::runtimes::NodeRuntimes;
 use crate::score::default_domains;
 use crate::terms::Labels;
 
-/// For how many templates the surroundings are kept. Each placement adjusts all of them.
+/// The maximum number of templates whose `Surroundings` are cached. Each placement updates all of
+/// them.
 const FOLLOWED_MAX: usize = 16;
-/// The fields to read of a node.
+/// The fields of a Node that the scheduler reads.
 const FIELDS: Fields = Fields::Only(&[
     (
         "metadata",
@@ -45,13 +46,13 @@ const FIELDS: Fields = Fields::Only(&[
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct NodeSpec {
     pub(crate) labels: Labels,
-    /// Its domain in each topology of the default spread.
+    /// The node's domain in each topology of the default spread constraints.
     pub(crate) domains: [Option<NameKey>; 2],
     pub(crate) taints: Vec<Taint>,
     pub(crate) unschedulable: bool,
     /// Whether the node declares the restart action `RestartAllContainers`.
     pub(crate) restarts_all: bool,
-    /// The canonical image names of its host's functions.
+    /// The canonical image names of the functions that the node's host provides.
     pub(crate) functions: BTreeSet<String>,
     pub(crate) allocatable: Resources,
     pub(crate) pods_max: i64,
@@ -90,14 +91,14 @@ impl NodeSpec {
         }
     }
 
-    /// Whether the node is a worker's. A worker may lie, so what it reports about an image counts
-    /// only for its own node.
+    /// Returns whether the node belongs to a worker. Workers are not trusted, so what one reports
+    /// about an image applies only to its own node.
     pub(crate) fn is_worker(&self) -> bool {
         self.labels.contains_key(WORKER_ROLE)
     }
 
-    /// The interfaces that this node knows a pod's images to import, by the labels of the nodes
-    /// that offer them.
+    /// Returns the interfaces that a pod's images import, as far as this node knows. Each is keyed
+    /// by the label of the nodes that offer it.
     pub(crate) fn imports_of(&self, pod: &PodInfo) -> BTreeMap<String, String> {
         if self.image_imports.is_empty() {
             return BTreeMap::new();
@@ -123,7 +124,7 @@ pub(crate) struct Node {
     pub(crate) pods: BTreeMap<ObjectKey, Arc<PodInfo>>,
     pub(crate) requested: Resources,
     pub(crate) weighed: Resources,
-    /// How many pods each controller has here.
+    /// The number of pods that each controller has on this node.
     pub(crate) by_owner: BTreeMap<Uid, i64>,
 }
 
@@ -154,26 +155,27 @@ impl Node {
     }
 }
 
-/// The nodes, and every pod that has one.
+/// All nodes and the pods assigned to them.
 #[derive(Debug, Default)]
 pub(crate) struct ClusterView {
     nodes: BTreeMap<Arc<str>, Node>,
-    /// Nodes that pods name, but that do not exist.
+    /// Nodes that pods are assigned to but that do not exist. Their pods are kept in case the node
+    /// appears.
     absent: BTreeMap<Arc<str>, Node>,
-    /// Pods by key, with their node, which may not be there (yet).
+    /// Each assigned pod with the name of its node, which may not exist yet.
     placed: BTreeMap<PodKey, (Arc<str>, Arc<PodInfo>)>,
     /// The pods whose terms other pods must respect.
     with_terms: BTreeSet<ObjectKey>,
-    /// Pods that wait for victims to leave a node, which is kept for them.
+    /// Pods for which room is reserved on a node while their preemption victims terminate.
     nominated: BTreeMap<ObjectKey, (Arc<str>, Arc<PodInfo>)>,
     namespaces: BTreeMap<String, Labels>,
-    /// The nodes, other than workers, with an image that imports an interface of a host program.
+    /// The non-worker nodes with an image that imports an interface of a host program.
     with_imports: BTreeSet<Arc<str>>,
     /// The nodes that publish their runtimes.
     with_runtimes: BTreeSet<Arc<str>>,
-    /// The images that are functions on some node other than a worker.
+    /// The images that some non-worker node provides as functions.
     functions: BTreeSet<String>,
-    /// The current surroundings of the latest templates, oldest first.
+    /// The cached `Surroundings` of the most recent templates, oldest first.
     followed: Vec<(Arc<PodInfo>, Arc<Surroundings>)>,
     version: u64,
 }
@@ -183,25 +185,27 @@ impl ClusterView {
         self.nodes.values()
     }
 
-    /// All nodes, beginning at a name and wrapping around.
+    /// Iterates over all nodes, starting at `first` and wrapping around.
     pub(crate) fn nodes_from(&self, first: Arc<str>) -> impl Iterator<Item = &Node> {
         let rest = self.nodes.range::<Arc<str>, _>(Arc::clone(&first)..);
         rest.chain(self.nodes.range::<Arc<str>, _>(..first))
             .map(|(_, node)| node)
     }
 
-    /// A number that rises with every change.
+    /// A counter that increases with every change.
     pub(crate) fn version(&self) -> u64 {
         self.version
     }
 
-    /// The surroundings of a pod. Drop them before the next placement, which would otherwise copy
-    /// them.
+    /// Returns the `Surroundings` of a pod. Drop the result before the next placement, which would
+    /// otherwise have to copy it.
     pub(crate) fn surroundings(&mut self, pod: &Arc<PodInfo>) -> Arc<Surroundings> {
         if let Some((_, around)) = self.followed.iter().rfind(|(other, _)| other.is_like(pod)) {
             return Arc::clone(around);
         }
         let around = Arc::new(Surroundings::of(self, pod));
+        // Without any terms or constraints the result is cheap to compute, so it is not worth
+        // caching.
         if pod.has_pod_terms() || !pod.spread.is_empty() || !self.with_terms.is_empty() {
             if self.followed.len() >= FOLLOWED_MAX {
                 self.followed.remove(0);
@@ -211,7 +215,7 @@ impl ClusterView {
         around
     }
 
-    /// Notes that a pod came to a node (`sign` is 1) or left it (-1).
+    /// Records that a pod was added to a node (`sign` is 1) or removed from it (-1).
     fn moved(&mut self, other: &PodInfo, node: &str, sign: i64) {
         self.version += 1;
         if self.followed.is_empty() {
@@ -220,6 +224,7 @@ impl ClusterView {
         let Some(node) = self.nodes.get(node) else {
             return;
         };
+        // Take the cache out of `self`, because `follow` borrows the rest of it.
         let mut followed = std::mem::take(&mut self.followed);
         for (pod, around) in &mut followed {
             Arc::make_mut(around).follow(self, pod, node, other, sign);
@@ -227,7 +232,8 @@ impl ClusterView {
         self.followed = followed;
     }
 
-    /// Notes a changed node or namespace, after which terms may mean other domains and pods.
+    /// Invalidates the cache after a node or namespace changed, because terms may now match other
+    /// domains and pods.
     pub(crate) fn reshaped(&mut self) {
         self.version += 1;
         self.followed.clear();
@@ -237,8 +243,8 @@ impl ClusterView {
         self.nodes.get(name)
     }
 
-    /// Whether nothing that placement looks at differs between a pod that is placed and a newer
-    /// state of it.
+    /// Returns whether a newer version of a placed pod is unchanged in everything that affects
+    /// scheduling.
     pub(crate) fn is_up_to_date(&self, object: &Object) -> bool {
         self.placed
             .get(&PodKey::of(object.key()))
@@ -249,7 +255,7 @@ impl ClusterView {
             })
     }
 
-    /// A pod as its node counts it; `None` if it has no node.
+    /// Returns a placed pod, or `None` if it is not assigned to a node.
     pub(crate) fn placed_pod(&self, pod: &ObjectKey) -> Option<&Arc<PodInfo>> {
         self.placed.get(&PodKey::of(pod)).map(|(_, pod)| pod)
     }
@@ -292,6 +298,7 @@ impl ClusterView {
         self.with_runtimes.remove(name);
         self.with_runtimes
             .extend(spec.runtimes.is_some().then(|| Arc::clone(name)));
+        // Keep the pods that are already assigned to the node, even if it did not exist until now.
         let known = self
             .nodes
             .remove(name)
@@ -313,8 +320,8 @@ impl ClusterView {
         true
     }
 
-    /// The interfaces that a pod's node must offer, as far as the nodes of full members know, by
-    /// their labels.
+    /// Returns the interfaces that a pod's node must offer, keyed by node label. Only reports from
+    /// full members count.
     pub(crate) fn imports_of(&self, pod: &PodInfo) -> BTreeMap<String, String> {
         let nodes = self
             .with_imports
@@ -353,8 +360,8 @@ impl ClusterView {
             .collect();
     }
 
-    /// Whether an image of the pod is a function on a full member's node, but not on this one. This
-    /// node would ask a registry for the name.
+    /// Returns whether one of the pod's images is a function on a full member's node but not on
+    /// this one. This node would try to pull that name from a registry.
     pub(crate) fn lacks_function(&self, pod: &PodInfo, node: &Node) -> bool {
         let mut names = pod
             .images
@@ -365,7 +372,7 @@ impl ClusterView {
                 .any(|name| self.functions.contains(&name) && !node.spec.functions.contains(&name))
     }
 
-    /// Puts a pod on a node, instead of wherever it was.
+    /// Places a pod on a node, removing it from its previous node if any.
     pub(crate) fn place(&mut self, pod: &Arc<PodInfo>, node: &Arc<str>) {
         self.remove(&pod.key);
         self.nominated.remove(&pod.key);
@@ -381,8 +388,8 @@ impl ClusterView {
             .insert(PodKey::of(&pod.key), (Arc::clone(node), Arc::clone(pod)));
     }
 
-    /// Takes the bound state of an assumed pod, which changes no sum. Returns false if the pod
-    /// holds no place on its node.
+    /// Replaces an assumed pod with its bound version, which leaves all sums unchanged. Returns
+    /// `false` if the pod is not placed on that node.
     pub(crate) fn confirm(&mut self, pod: &Arc<PodInfo>) -> bool {
         if let Some((node, known)) = self.placed.get_mut(&PodKey::of(&pod.key))
             && **node == *pod.node_name
@@ -432,7 +439,7 @@ impl ClusterView {
         self.nominated.contains_key(pod)
     }
 
-    /// Pods of at least this priority that a node is kept for, other than the pod itself.
+    /// Returns the other pods nominated for a node whose priority is at least that of `pod`.
     pub(crate) fn nominated(
         &self,
         node: &str,

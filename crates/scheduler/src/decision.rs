@@ -1,4 +1,4 @@
-//! The scheduler's decisions and their reports: events and the pod's condition.
+//! The scheduler's decisions, and the events and pod conditions that report them.
 
 use coracle_api::events::EventType;
 use coracle_api::typed::{Condition, Pod};
@@ -9,48 +9,42 @@ use serde_json::{Value, json};
 
 use crate::SchedulerEvent;
 
-/// A pod that must go to make room.
+/// A pod to preempt in order to make room for another.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Victim {
-    /// Its key.
     pub pod: ObjectKey,
-    /// Its uid: a successor of the same name is no victim.
+    /// Distinguishes the victim from a later pod with the same name.
     pub uid: Uid,
 }
 
-/// A decision about a pod. Each must be answered with [`crate::Scheduler::finished`].
+/// A decision about a pod. The outcome of each must be reported to [`crate::Scheduler::finished`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Decision {
-    /// Bind it. Until that is refused, the scheduler counts it as placed.
+    /// Bind the pod to a node. The scheduler assumes that it is placed there unless the binding is
+    /// rejected.
     Bind {
-        /// The pod.
         pod: ObjectKey,
-        /// Its uid.
         uid: Uid,
-        /// The node.
         node: String,
     },
-    /// Tie its claims to the chosen node. The pod keeps its place there, and is decided on again
-    /// when the claims change.
+    /// Tie the pod's claims to the chosen node. The pod keeps its place there, and is scheduled
+    /// again when the claims change.
     Reserve {
-        /// The pod.
         pod: ObjectKey,
-        /// Its uid.
         uid: Uid,
-        /// Merge patches of claims and volumes; none while an earlier reservation takes effect.
+        /// Merge patches for claims and volumes. Empty while an earlier reservation is still taking
+        /// effect.
         patches: Vec<(ObjectKey, Value)>,
     },
-    /// It cannot be placed now; the scheduler tries again when something relevant changes.
+    /// The pod cannot be placed now. The scheduler retries when something relevant changes.
     Unschedulable {
-        /// The pod.
         pod: ObjectKey,
-        /// Its uid.
         uid: Uid,
-        /// Why, as the condition and the event say it.
+        /// The reason, as reported in the condition and the event.
         message: String,
-        /// The node that is kept for it while the victims go.
+        /// The node that is reserved for the pod while the victims terminate.
         nominated: Option<String>,
-        /// Pods to delete so that it fits on that node.
+        /// The pods to delete so that this one fits on the nominated node.
         victims: Vec<Victim>,
     },
 }
@@ -59,7 +53,6 @@ pub enum Decision {
 const STATUS: Fields = Fields::Only(&[("status", Fields::All)]);
 
 impl Decision {
-    /// The pod that it is about.
     pub fn pod(&self) -> &ObjectKey {
         match self {
             Self::Bind { pod, .. }
@@ -124,10 +117,11 @@ impl Decision {
         }
     }
 
-    /// The event about a write of this decision that the API server refused with the message `why`.
+    /// Returns the event to record when the API server rejects a write for this decision with the
+    /// message `why`.
     pub fn refusal(&self, why: &str) -> SchedulerEvent {
-        // Events that differ only in their message count as one series, so a refusal has another
-        // action than `Unschedulable`.
+        // Events that differ only in their message are merged into one series, so a rejection needs
+        // a different action from `Unschedulable`.
         let (action, message) = match self {
             Self::Bind { .. } => (
                 "Binding",
@@ -155,8 +149,8 @@ impl Decision {
         }
     }
 
-    /// The merge patch of the pod's `status` with the message of [`Self::refusal`]; `None` for a
-    /// pod that is unschedulable or bound.
+    /// Returns the merge patch that records the message of [`Self::refusal`] in the pod's `status`,
+    /// or `None` if the pod is unschedulable or already bound.
     pub fn error_patch(&self, view: &View, message: &str, now: Now) -> Option<Value> {
         let pod = view
             .object(self.pod())
@@ -166,8 +160,8 @@ impl Decision {
         applies.then(|| Self::unscheduled_patch(pod, "SchedulerError", message, None, now))?
     }
 
-    /// The merge patch of the pod's `status` that says why it waits; `None` for a binding, or when
-    /// the status says so already.
+    /// Returns the merge patch that records in the pod's `status` why it is pending. Returns `None`
+    /// for other decisions, or if the status is already up to date.
     pub fn status_patch(&self, view: &View, now: Now) -> Option<Value> {
         let Self::Unschedulable {
             pod,
@@ -208,6 +202,7 @@ impl Decision {
         let old = conditions
             .iter()
             .position(|condition| Condition(condition).r#type() == "PodScheduled");
+        // A new reason or message is not a transition, so keep the old time.
         if let Some(old) = old.map(|index| conditions.remove(index))
             && Condition(&old).status() == "False"
         {
@@ -220,6 +215,8 @@ impl Decision {
         {
             return None;
         }
+        // A merge patch replaces the whole list of conditions. The resource version keeps it from
+        // overwriting a concurrent change.
         let version = object.revision().to_string();
         Some(json!({
             "metadata": {"uid": object.metadata().uid.as_ref().map(Uid::as_str), "resourceVersion": version},
@@ -227,7 +224,7 @@ impl Decision {
         }))
     }
 
-    /// The merge patch of a victim's `status` before it is deleted.
+    /// Returns the merge patch that marks a victim as a disruption target before it is deleted.
     pub fn victim_patch(view: &View, victim: &Victim, now: Now) -> Option<Value> {
         let object = view.object(&victim.pod)?;
         let value = object.fields(STATUS);

@@ -1,12 +1,13 @@
-//! Events in the form of `events.k8s.io`: with an event time, an action and a related object.
+//! Events in the style of `events.k8s.io`, with an event time, an action and a related object.
 //!
-//! An Event that happens again to the same state of an object is counted in its `series`; after the
-//! object changed it is another Event. The series is written when it begins, every half hour and at
-//! its end, not at each repetition. A [`SeriesRecorder`] returns the writes; it writes nothing and
-//! reads no clock. The rules are those of client-go's recorder (`k8s.io/client-go/tools/events`).
+//! An Event that repeats for the same version of an object is counted in its `series`. Once the
+//! object changes, a repetition becomes a new Event. A series is written when it starts, every half
+//! hour and when it ends, rather than on each repetition. A [`SeriesRecorder`] only returns the
+//! writes: it performs none and reads no clock. The rules follow client-go's recorder
+//! (`k8s.io/client-go/tools/events`).
 //!
-//! An Event costs as much as a binding, so a flood of pods loses most of its Events. client-go also
-//! drops Events when its queue is full.
+//! An Event costs as much as a binding, so most Events are dropped during a flood of pods.
+//! client-go likewise drops Events when its queue is full.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,34 +18,32 @@ use coracle_api::{ObjectKey, Revision, Uid};
 use coracle_base::{DelayQueue, Instant, Now, Rng, Timestamp, TokenBucket};
 use serde_json::{Value, json};
 
-/// How many new Events of one reason may come at once, and how far apart after that.
+/// The rate limit for new Events of one reason: a burst of this many, then one every
+/// `REFILL_MILLIS`.
 const BURST: u32 = 1000;
 const REFILL_MILLIS: u64 = 50;
-/// A series without a repetition for this long is over.
+/// A series ends after this long without a repetition.
 const FINISHED_AFTER: Duration = Duration::from_mins(6);
 /// The interval between writes of an ongoing series. An Event expires an hour after its last write.
 const WRITTEN_EVERY: Duration = Duration::from_mins(30);
-/// How many Events are remembered: a pod that cannot be placed has one.
+/// The maximum number of Events to remember. Each unschedulable pod needs one.
 const REMEMBERED_MAX: usize = 4096;
-/// The longest message, in bytes, as the API server has it.
+/// The API server's limit on the length of a message, in bytes.
 const MESSAGE_MAX: usize = 1024;
 
 /// An action or failure of the scheduler.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SchedulerEvent {
-    /// The pod that it is about.
     pub pod: ObjectKey,
-    /// Its uid.
     pub uid: Uid,
-    /// The related pod: the preemptor of a victim.
+    /// For a preemption victim, the pod that preempted it.
     pub related: Option<(ObjectKey, Uid)>,
-    /// Normal or warning.
     pub event_type: EventType,
     /// The outcome, in one CamelCase word.
     pub reason: &'static str,
     /// The action, in one CamelCase word.
     pub action: &'static str,
-    /// A sentence for people.
+    /// A human-readable description.
     pub message: String,
 }
 
@@ -68,19 +67,19 @@ struct Known {
     written: (u64, Instant),
 }
 
-/// Turns occurrences into writes of Events. Its state is bounded, and may be lost without harm.
+/// Turns occurrences into Event writes. Its state is limited in size and can safely be lost.
 #[derive(Debug, Default)]
 pub struct SeriesRecorder {
     known: BTreeMap<Identity, Known>,
-    /// When each series is over.
+    /// When each series ends.
     ends: DelayQueue<Identity>,
-    /// A new Event takes a token of its reason, so that a flood of bindings hides no failure.
+    /// One rate limiter per reason, so that a flood of bindings does not crowd out failures.
     tokens: BTreeMap<&'static str, TokenBucket<BURST, REFILL_MILLIS>>,
 }
 
 impl SeriesRecorder {
-    /// Decides the write for an Event of `instance` of `component`; `revision` is the state of the
-    /// pod that it is about.
+    /// Records an event reported by `instance` of `component`, and returns the write that it needs,
+    /// if any. `revision` is the revision of the event's pod.
     pub fn record(
         &mut self,
         (component, instance): (&str, &str),
@@ -117,11 +116,13 @@ impl SeriesRecorder {
         if let Some(known) = self.known.get_mut(&identity) {
             known.count += 1;
             known.last = now.wall;
+            // The first repetition starts the series and is written at once.
             let is_due =
                 known.written.0 == 1 || now.mono.saturating_since(known.written.1) >= WRITTEN_EVERY;
             return is_due.then(|| known.series(&identity, now.mono));
         }
-        // The last bits are drawn: other members record too, and virtual time stands still.
+        // Randomize the low bits to keep names unique: other members also record Events, and
+        // virtual time may stand still.
         let name = format!(
             "{}.{:x}",
             pod.name,
@@ -137,6 +138,7 @@ impl SeriesRecorder {
                 written: (1, now.mono),
             },
         );
+        // Evict the series that would end first.
         if self.known.len() > REMEMBERED_MAX
             && let Some(identity) = self.ends.pop(Instant::from_nanos(u64::MAX))
         {
@@ -148,7 +150,7 @@ impl SeriesRecorder {
         })
     }
 
-    /// Writes the final counts of finished series.
+    /// Returns the writes for the final counts of finished series.
     pub fn finish(&mut self, now: Instant) -> Vec<EventWrite> {
         let mut writes = Vec::new();
         while let Some(identity) = self.ends.pop(now) {
@@ -161,12 +163,12 @@ impl SeriesRecorder {
         writes
     }
 
-    /// When [`Self::finish`] has something to do.
+    /// Returns when [`Self::finish`] next needs to be called.
     pub fn next_wakeup(&self) -> Option<Instant> {
         self.ends.next()
     }
 
-    /// An Event that was to be counted is gone: the next time it is created anew.
+    /// Forgets an Event that no longer exists, so that the next occurrence creates it again.
     pub fn forget(&mut self, name: &str) {
         let gone = self.known.extract_if(.., |_, known| known.name == name);
         for (identity, _) in gone {
@@ -188,7 +190,7 @@ impl Known {
     }
 }
 
-/// The Event as the core group has it; `count` and the times of the older form stay empty.
+/// Builds the Event in the core group's format, leaving the legacy `count` and timestamps unset.
 fn object(
     component: &str,
     instance: &str,
@@ -225,7 +227,7 @@ fn object(
     object
 }
 
-/// A message with its end cut off where it is too long.
+/// Truncates a message that is too long.
 fn shortened(message: &str) -> String {
     const CUT: &str = " ...";
     if message.len() <= MESSAGE_MAX {
@@ -289,7 +291,7 @@ mod tests {
             now = now.after(Duration::from_secs(10));
             writes.extend(record(&mut recorder, 2, now));
         }
-        // The beginning of the series, and half an hour later.
+        // One write when the series starts, and one half an hour later.
         assert_eq!(writes, ["2", "182"]);
         assert!(recorder.finish(now.mono).is_empty());
         let end = recorder.next_wakeup().expect("the series ends some time");

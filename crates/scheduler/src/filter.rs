@@ -1,4 +1,5 @@
-//! Whether a node can take a pod. The first filter that says no gives the reasons.
+//! Filters that decide whether a pod can run on a node. The first one that fails supplies the
+//! reasons.
 
 use std::borrow::Cow;
 
@@ -10,7 +11,7 @@ use crate::pod_info::PodInfo;
 use crate::reasons::{self, Refusal};
 use crate::resources::Resources;
 
-/// Why a node does not take a pod; `None` when it does.
+/// Returns why a pod cannot run on a node, or `None` if it can.
 pub(crate) fn refusal(
     cluster: &ClusterView,
     pod: &PodInfo,
@@ -33,6 +34,7 @@ pub(crate) fn refusal(
     if pod.may_restart_all && !node.spec.restarts_all {
         return Some(Refusal::for_good(reasons::FEATURES));
     }
+    // `around.imports` leaves out what workers report, so add what this node itself knows.
     let own_imports = node.spec.imports_of(pod);
     let mut imports = around.imports.iter().chain(&own_imports);
     if let Some((_, name)) = imports.find(|(label, _)| !node.spec.labels.contains_key(*label)) {
@@ -63,7 +65,7 @@ pub(crate) fn tolerates_node(pod: &PodInfo, node: &Node) -> bool {
     strict.all(|taint| taint.is_tolerated(&pod.tolerations))
 }
 
-/// Whether the node is one that the pod's selector and required affinity mean.
+/// Returns whether the node matches the pod's node selector and required node affinity.
 pub(crate) fn matches_node_affinity(pod: &PodInfo, node: &Node) -> bool {
     pod.required_nodes.matches(&node.name, &node.spec.labels)
 }
@@ -78,6 +80,8 @@ fn has_free_ports(pod: &PodInfo, node: &Node) -> bool {
 }
 
 fn lacks_resources(cluster: &ClusterView, pod: &PodInfo, node: &Node) -> Option<Refusal> {
+    // Nominated pods count as if they were already here, so that a pod of lower priority cannot
+    // take the room that preemption freed for them.
     let mut pods = node.pods.len() as i64;
     let mut kept: Option<Resources> = None;
     for other in cluster.nominated(&node.name, pod) {
@@ -103,6 +107,7 @@ fn lacks_resources(cluster: &ClusterView, pod: &PodInfo, node: &Node) -> Option<
                 "memory" => Cow::Borrowed("Insufficient memory"),
                 _ => Cow::Owned(format!("Insufficient {name}")),
             };
+            // Preemption can only help if the request would fit on the empty node.
             refusal = Some(Refusal::after(refusal.take(), reason, wanted <= all));
         }
     };

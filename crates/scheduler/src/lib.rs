@@ -1,8 +1,8 @@
-//! Pod placement: filter, score and decide, purely.
+//! Pod scheduling as a pure state machine: filter, score and decide.
 //!
 //! A [`Scheduler`] observes changes, tracks the free resources of nodes, and returns [`Decision`]s.
 //! It reads no clock and writes nothing. The engine executes each decision and reports the result.
-//! A view suffices to rebuild all its state.
+//! All of the scheduler's state can be rebuilt from a view.
 
 mod affinity;
 mod cluster_view;

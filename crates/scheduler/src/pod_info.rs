@@ -1,4 +1,4 @@
-//! The scheduler's view of a pod: read once, when the pod changes.
+//! The scheduler's summary of a pod, computed once each time the pod changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Deref;
@@ -14,7 +14,7 @@ use coracle_store::NameKey;
 use crate::resources::{Resources, held_by, requests_of, weights_of};
 use crate::terms::{Labels, PodTerm, Spread};
 
-/// How many templates, and how many sets of labels, are remembered for sharing.
+/// The maximum number of templates, and of label sets, that are cached for sharing between pods.
 const SHARED_MAX: usize = 256;
 
 /// A pod's name and namespace, for large maps whose order does not matter. It compares faster than
@@ -32,10 +32,11 @@ impl PodKey {
 pub(crate) struct PodInfo {
     pub(crate) key: ObjectKey,
     pub(crate) uid: Uid,
-    /// Rises with the spec.
+    /// Increases when the spec changes.
     pub(crate) generation: i64,
     pub(crate) labels: Arc<Labels>,
-    /// The status still holds more than the spec requests, so a new status may free room.
+    /// Whether the pod still holds more resources than its spec requests, so that a status update
+    /// may free some.
     pub(crate) is_resizing: bool,
     pub(crate) node_name: String,
     pub(crate) nominated_node: String,
@@ -55,10 +56,10 @@ impl Deref for PodInfo {
     }
 }
 
-/// The part of a pod that its siblings usually have too.
+/// The part of a pod that it usually shares with other pods of the same controller.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Template {
-    /// The managing controller: pods of one are spread by default.
+    /// The pod's controller. Pods of the same controller are spread by default.
     pub(crate) owner: Option<Uid>,
     pub(crate) priority: i64,
     pub(crate) may_preempt: bool,
@@ -67,16 +68,16 @@ pub(crate) struct Template {
     pub(crate) requests: Resources,
     pub(crate) weights: Resources,
     pub(crate) host_ports: Vec<HostPort>,
-    /// The images of its containers, as the pod names them.
+    /// The containers' images, as written in the pod.
     pub(crate) images: Vec<String>,
     pub(crate) tolerations: Vec<Toleration>,
     pub(crate) required_nodes: RequiredNodes,
-    /// The one node that the required terms name, as those of a DaemonSet's pods do.
+    /// The only node that the required terms allow, if they name one. DaemonSet pods do that.
     pub(crate) only_node: Option<String>,
     pub(crate) preferred_nodes: Vec<(i64, NodeTerm)>,
     pub(crate) affinity: Vec<PodTerm>,
     pub(crate) anti_affinity: Vec<PodTerm>,
-    /// Weighted terms; a negative weight keeps away.
+    /// Weighted terms. A negative weight means anti-affinity.
     pub(crate) preferred_pods: Vec<(i64, PodTerm)>,
     pub(crate) spread: Vec<Spread>,
 }
@@ -145,8 +146,8 @@ const SPEC: Fields = Fields::Only(&[
     ("topologySpreadConstraints", Fields::All),
 ]);
 
-/// The fields to read of a pod: every pod that is created is read, and most of its text is of no
-/// interest here.
+/// The fields of a pod that the scheduler reads. It sees every new pod, so it skips decoding the
+/// rest.
 const FIELDS: Fields = Fields::Only(&[
     ("spec", SPEC),
     (
@@ -163,8 +164,8 @@ const FIELDS: Fields = Fields::Only(&[
 const STATUS: Fields = Fields::Only(&[("status", Fields::All)]);
 
 impl PodInfo {
-    /// Reads a pod out of its [`FIELDS`]; `None` when it has no uid, which the API server never
-    /// stores.
+    /// Reads a pod from its [`FIELDS`]. Returns `None` if it has no UID, which never happens for a
+    /// stored pod.
     pub(crate) fn of(object: &Object, shared: &mut Shared) -> Option<Self> {
         let fields = object.fields(FIELDS);
         let pod = Pod(&fields);
@@ -176,6 +177,8 @@ impl PodInfo {
         let affinity = spec.affinity();
         let wanted = requests_of(spec);
         let mut requests = wanted.clone();
+        // Only a pod whose spec has changed can have been resized, so other pods skip decoding the
+        // full status.
         if metadata.generation > 1 {
             requests.raise_to(&held_by(spec, Pod(&object.fields(STATUS)).status()));
         }
@@ -246,8 +249,8 @@ impl PodInfo {
         })
     }
 
-    /// Whether a newer state of the pod differs in nothing that placement reads, apart from its
-    /// node. It decodes nothing.
+    /// Returns whether a newer version of the pod is unchanged in everything that affects
+    /// scheduling, apart from its node. This decodes nothing.
     pub(crate) fn describes(&self, object: &Object) -> bool {
         let metadata = object.metadata();
         let phase = object.attribute("status.phase");
@@ -260,7 +263,8 @@ impl PodInfo {
             && metadata.deletion_timestamp.is_some() == self.is_going
     }
 
-    /// The pod after its binding; `None` when the object has no node or must be read.
+    /// Returns this pod as bound to the object's node. Returns `None` if the object has no node or
+    /// has other changes that require decoding it.
     pub(crate) fn bound_as(&self, object: &Object) -> Option<Self> {
         let node = object.attribute("spec.nodeName");
         let owner = object.metadata().controller();
@@ -273,14 +277,16 @@ impl PodInfo {
         })
     }
 
-    /// Whether filters and scores treat both pods alike, claims and nominations aside.
+    /// Returns whether filtering and scoring treat both pods the same, apart from claims and
+    /// nominations.
     pub(crate) fn is_like(&self, other: &Self) -> bool {
         self.template == other.template
             && self.labels == other.labels
             && self.key.namespace == other.key.namespace
     }
 
-    /// Whether placing other pods must look at this one's terms.
+    /// Returns whether the pod has affinity or anti-affinity terms, which affect where other pods
+    /// go.
     pub(crate) fn has_pod_terms(&self) -> bool {
         !self.affinity.is_empty()
             || !self.anti_affinity.is_empty()

@@ -1,5 +1,5 @@
-//! Making room: which pods of lower priority would have to go, and on which node the fewest of the
-//! least important.
+//! Preemption: finds the lower-priority pods to evict so that a pod fits, and picks the node where
+//! the eviction costs least.
 //!
 //! Source of the order:
 //! <https://kubernetes.io/docs/concepts/scheduling-eviction/pod-priority-preemption/>.
@@ -21,23 +21,23 @@ use crate::filter::refusal;
 use crate::pod_info::PodInfo;
 use crate::reasons::{self, Refusal, summary};
 
-/// How many nodes are tried: Kubernetes tries a tenth of them, at least this many; here a step is
-/// bounded.
+/// The maximum number of nodes to try. Kubernetes tries a tenth of all nodes, but at least this
+/// many. Here it is a hard limit, to keep each step short.
 const CANDIDATES_MAX: usize = 100;
 
 /// The result of a search for victims.
 #[derive(Debug)]
 pub(crate) enum Preemption {
-    /// These must go from this node.
+    /// The pod fits on this node once the victims are evicted.
     Room {
         node: Arc<str>,
         victims: Vec<Victim>,
     },
-    /// It does not help; the sentence that follows the reasons.
+    /// Preemption does not help. The message is appended to the reasons why the pod does not fit.
     Hopeless(String),
 }
 
-/// Looks for room for a pod that no node takes, given why each does not.
+/// Looks for victims for a pod that fits on no node. `refusals` holds the reason for each node.
 pub(crate) fn preempt(
     view: &View,
     cluster: &mut ClusterView,
@@ -49,6 +49,7 @@ pub(crate) fn preempt(
             "preemption: not eligible due to preemptionPolicy=Never.".into(),
         );
     }
+    // Earlier victims may still be terminating. Wait for them instead of evicting more pods.
     let waits = cluster.node(&pod.nominated_node).is_some_and(|node| {
         node.pods
             .values()
@@ -94,14 +95,14 @@ pub(crate) fn preempt(
     }
 }
 
-/// How bad it is to lose these: the least is the best.
+/// The cost of evicting a set of victims. Lower is better, and the fields are compared in order.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Cost {
     broken_budgets: usize,
     highest_priority: i64,
     sum_of_priorities: i64,
     count: usize,
-    /// When the first of the most important started: the later the better.
+    /// The earliest start time among the highest-priority victims. Later is better.
     earliest_start: Reverse<Option<Timestamp>>,
 }
 
@@ -118,7 +119,8 @@ impl Cost {
         Self {
             broken_budgets: by_budget(view, victims.to_vec()).0.len(),
             highest_priority,
-            // Moved so that more victims of a negative priority do not look like fewer.
+            // Offset so that no term is negative. Otherwise more victims with a negative priority
+            // would look cheaper.
             sum_of_priorities: victims
                 .iter()
                 .map(|pod| pod.priority - i64::from(i32::MIN))
@@ -129,8 +131,8 @@ impl Cost {
     }
 }
 
-/// The pods that must leave a node so that it takes the pod; `None` when that does not help, or
-/// none may be asked to. The cluster is as before when it returns.
+/// Returns the pods to evict from a node so that `pod` fits, or `None` if there are no candidates
+/// or evicting them does not help. `cluster` is restored before returning.
 fn victims_on(
     view: &View,
     cluster: &mut ClusterView,
@@ -148,6 +150,9 @@ fn victims_on(
     if candidates.is_empty() {
         return None;
     }
+    // Remove all candidates, then add them back one by one. A candidate is a victim if the pod no
+    // longer fits with it. The loop runs even if the pod cannot fit, because it also restores the
+    // cluster.
     for other in &candidates {
         cluster.remove(&other.key);
     }
@@ -158,7 +163,7 @@ fn victims_on(
             .is_some_and(|node| refusal(cluster, pod, &around, node).is_none())
     };
     let possible = fits(cluster);
-    // The most important, and of equal ones the oldest, are spared first.
+    // Spare the highest priority first, and among equals the oldest pod.
     candidates.sort_by_key(|other| (Reverse(other.priority), other.started, other.key.clone()));
     let mut victims = Vec::new();
     let (protected, others) = by_budget(view, candidates);
@@ -175,8 +180,8 @@ fn victims_on(
     possible.then_some(victims)
 }
 
-/// Splits pods into those whose loss would exceed a disruption budget, and the others. Preemption
-/// spares the former if it can.
+/// Splits pods into those whose eviction would violate a disruption budget, and the others.
+/// Preemption spares the former if it can.
 fn by_budget(view: &View, pods: Vec<Arc<PodInfo>>) -> (Vec<Arc<PodInfo>>, Vec<Arc<PodInfo>>) {
     let mut left = BTreeMap::new();
     pods.into_iter().partition(|pod| {

@@ -1,5 +1,5 @@
-//! Pods that wait to be placed: ready by priority, resting after a failure, or put aside until
-//! something changes.
+//! The scheduling queue. A pending pod is either ready (ordered by priority), backing off after a
+//! failure, or set aside until something changes.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,10 +10,10 @@ use coracle_base::{DelayQueue, Instant};
 
 use crate::pod_info::PodKey;
 
-/// The first wait after a failure, and the longest.
+/// The backoff after the first failure. It doubles with each further one, up to `BACKOFF_MAX`.
 const BACKOFF_INITIAL: Duration = Duration::from_secs(1);
 const BACKOFF_MAX: Duration = Duration::from_secs(10);
-/// How long a pod is put aside at most, in case a helpful change went unnoticed.
+/// The maximum time that a pod is set aside, in case a relevant change went unnoticed.
 const ASIDE_MAX: Duration = Duration::from_mins(5);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,7 +21,8 @@ enum State {
     Ready,
     Resting,
     Aside,
-    /// A decision on it is being carried out; whether something relevant changed meanwhile.
+    /// A decision about the pod is being carried out. `changed` records whether something relevant
+    /// changed in the meantime.
     Deciding {
         changed: bool,
     },
@@ -33,21 +34,21 @@ struct Entry {
     /// First come, first served, within a priority.
     order: u64,
     failures: u32,
-    /// When its back-off ends.
+    /// When the pod's backoff ends.
     rested_at: Instant,
     state: State,
 }
 
-/// The queue; it holds every pod that has no node, each once.
+/// The pods that are waiting for a node. Each appears once.
 #[derive(Debug, Default)]
 pub(crate) struct Queue {
     entries: BTreeMap<PodKey, Entry>,
     ready: BTreeMap<(Reverse<i64>, u64), ObjectKey>,
     timers: DelayQueue<ObjectKey>,
-    /// The pods that were taken or put aside since the last [`Self::wake_all`]. That call skips all
-    /// others.
+    /// The pods that were popped or set aside since the last [`Self::wake_all`], which only needs
+    /// to visit these.
     wakeable: BTreeSet<ObjectKey>,
-    /// The pods aside whose affinity or spread depends on other pods.
+    /// The pods that are set aside and whose affinity or spread depends on other pods.
     waiting_for_pods: BTreeSet<ObjectKey>,
     next_order: u64,
 }
@@ -92,7 +93,7 @@ impl Queue {
         }
     }
 
-    /// Takes the most important pod that is ready.
+    /// Takes the ready pod with the highest priority.
     pub(crate) fn pop(&mut self, now: Instant) -> Option<ObjectKey> {
         while let Some(key) = self.timers.pop(now) {
             self.make_ready(&key);
@@ -106,8 +107,8 @@ impl Queue {
         Some(key)
     }
 
-    /// A pod that was taken could not be placed: it is put aside, unless something changed since,
-    /// and rests before it is tried again.
+    /// Sets aside a popped pod that could not be placed. If something changed since it was popped,
+    /// it is retried after its backoff instead.
     pub(crate) fn put_aside(&mut self, key: &ObjectKey, now: Instant) {
         let Some(entry) = self.entries.get_mut(&PodKey::of(key)) else {
             return;
@@ -123,8 +124,8 @@ impl Queue {
         }
     }
 
-    /// A pod that was taken is tried again after its back-off: the decision on it could not be
-    /// carried out.
+    /// Retries a popped pod after its backoff, because the decision about it could not be carried
+    /// out.
     pub(crate) fn retry(&mut self, key: &ObjectKey, now: Instant) {
         let Some(entry) = self.entries.get_mut(&PodKey::of(key)) else {
             return;
@@ -135,8 +136,8 @@ impl Queue {
         self.wake(key, now);
     }
 
-    /// A pod that was taken waits for its claims, at most until a time. That is no failure, so it
-    /// has no back-off.
+    /// Holds a popped pod while it waits for its claims, at most until `until`. This is not a
+    /// failure, so there is no backoff.
     pub(crate) fn hold(&mut self, key: &ObjectKey, until: Instant, now: Instant) {
         let Some(entry) = self.entries.get_mut(&PodKey::of(key)) else {
             return;
@@ -150,19 +151,20 @@ impl Queue {
         self.wakeable.insert(key.clone());
     }
 
-    /// Lets the next [`Self::wake_for_pods`] wake a pod that is aside.
+    /// Marks a pod that is set aside to be woken by the next [`Self::wake_for_pods`].
     pub(crate) fn wait_for_pods(&mut self, key: &ObjectKey) {
         self.waiting_for_pods.insert(key.clone());
     }
 
-    /// A pod got a node or other labels, or began to terminate.
+    /// Wakes the pods that depend on other pods. Call this when a pod is placed, changes its labels
+    /// or starts terminating.
     pub(crate) fn wake_for_pods(&mut self, now: Instant) {
         for key in std::mem::take(&mut self.waiting_for_pods) {
             self.wake(&key, now);
         }
     }
 
-    /// Something changed that may help any pod.
+    /// Wakes all pods that are set aside, after a change that may help any of them.
     pub(crate) fn wake_all(&mut self, now: Instant) {
         for key in std::mem::take(&mut self.wakeable) {
             self.wake(&key, now);
@@ -183,6 +185,8 @@ impl Queue {
         };
         match entry.state {
             State::Ready | State::Resting => {}
+            // The decision in flight has not seen this change. Remember it, or the wakeup would be
+            // lost.
             State::Deciding { .. } => entry.state = State::Deciding { changed: true },
             State::Aside if entry.rested_at > now => {
                 entry.state = State::Resting;

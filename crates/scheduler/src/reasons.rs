@@ -23,13 +23,13 @@ pub(crate) const PANICKED: &str = "the scheduler panicked on this pod because of
 pub(crate) const NOT_HELPFUL: &str = "Preemption is not helpful for scheduling";
 pub(crate) const NO_VICTIMS: &str = "No preemption victims found for incoming pod";
 
-/// Why one node does not take the pod.
+/// The reasons why a pod cannot run on one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Refusal {
     /// Most refusals have one fixed reason, and allocate nothing.
     first: Cow<'static, str>,
     more: Vec<Cow<'static, str>>,
-    /// Whether the node would take it if other pods left.
+    /// Whether the pod could fit if other pods were removed.
     pub(crate) is_resolvable: bool,
 }
 
@@ -50,7 +50,7 @@ impl Refusal {
         }
     }
 
-    /// An earlier refusal, if any, with one more reason.
+    /// Adds a reason to an earlier refusal, or starts a new one.
     pub(crate) fn after(
         earlier: Option<Self>,
         reason: Cow<'static, str>,

@@ -13,18 +13,18 @@ use serde_json::Value;
 const DEFAULT_CPU: Quantity = Quantity::from_millis(100);
 const DEFAULT_MEMORY: Quantity = Quantity::from_units(200 << 20);
 
-/// Amounts by resource.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Resources {
     pub(crate) milli_cpu: i64,
     pub(crate) memory: i64,
     pub(crate) ephemeral_storage: i64,
-    /// Everything with a name of its own, in whole units.
+    /// All other resources, in whole units.
     pub(crate) extended: BTreeMap<String, i64>,
 }
 
 impl Resources {
-    /// The amounts that a node can run out of.
+    /// Keeps the amounts that a node can run out of. The pod count and runtimes are checked
+    /// separately.
     pub(crate) fn of(amounts: Amounts) -> Self {
         let mut resources = Self::default();
         for (name, quantity) in amounts {
@@ -63,12 +63,13 @@ impl Resources {
     }
 }
 
-/// The room that a pod takes.
+/// Returns a pod's effective requests.
 pub(crate) fn requests_of(spec: PodSpec<'_>) -> Resources {
     Resources::of(requests(spec.json()))
 }
 
-/// The same for comparing nodes: a container that asks for no CPU or memory counts a little.
+/// Returns a pod's requests for scoring. A container without a CPU or memory request counts with a
+/// small default.
 pub(crate) fn weights_of(spec: PodSpec<'_>) -> Resources {
     let weight = |container: Container<'_>| {
         let mut own = amounts(container.resources().requests());
@@ -79,8 +80,8 @@ pub(crate) fn weights_of(spec: PodSpec<'_>) -> Resources {
     Resources::of(requests_by(spec, weight, spec.resources().requests()))
 }
 
-/// The room that a pod holds by its status. During a resize the node has allocated one size, and
-/// the containers may have another.
+/// Returns the resources that a pod holds according to its status. During a resize, the allocated
+/// and the applied sizes can differ, and the larger one counts.
 pub(crate) fn held_by(spec: PodSpec<'_>, status: PodStatus<'_>) -> Resources {
     let by_name: BTreeMap<_, _> = status
         .init_and_main_statuses()

@@ -1,8 +1,9 @@
 //! Whether a node has the runtime and the architecture for a pod.
 //!
-//! A pod names its runtime only by a RuntimeClass or an annotation. Otherwise its images decide.
-//! The cluster knows the imported images, and the container images that some node has tried to
-//! pull. A worker may lie, so its pulls count only for its own node.
+//! A pod can select its runtime with a RuntimeClass or an annotation. Otherwise its images
+//! determine the runtime. The cluster knows about imported images, and about container images that
+//! some node has tried to pull. Workers are not trusted, so a worker's pulls count only for its own
+//! node.
 
 use std::collections::BTreeSet;
 
@@ -16,9 +17,8 @@ use coracle_runtime::canonical_image_name;
 use coracle_store::View;
 use serde_json::Value;
 
-/// The annotation of a pod that names a handler, as for crun.
+/// The pod annotation that selects a runtime handler, as in crun.
 const HANDLER_ANNOTATION: &str = "run.oci.handler";
-/// The fields to read of a node.
 const NODE: Fields = Fields::Only(&[
     (
         "metadata",
@@ -29,7 +29,6 @@ const NODE: Fields = Fields::Only(&[
     ),
     ("status", Fields::Only(&[("runtimeHandlers", Fields::All)])),
 ]);
-/// The fields to read of a pod.
 const POD: Fields = Fields::Only(&[
     (
         "metadata",
@@ -49,7 +48,7 @@ const POD: Fields = Fields::Only(&[
 ]);
 const IMAGE: Fields = Fields::Only(&[("image", Fields::All)]);
 
-/// What a node publishes about its runtimes.
+/// The runtime information that a node publishes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeRuntimes {
     handlers: BTreeSet<String>,
@@ -59,7 +58,8 @@ pub struct NodeRuntimes {
 }
 
 impl NodeRuntimes {
-    /// Reads a Node. `None`: it lists no handlers, as a fake node, and takes every pod.
+    /// Reads a Node. Returns `None` if it lists no handlers, like a fake node. Such a node accepts
+    /// every pod.
     pub fn of(node: &Object) -> Option<Self> {
         let fields = node.fields(NODE);
         let handlers = fields["status"]["runtimeHandlers"].as_array()?.iter();
@@ -95,24 +95,24 @@ impl NodeRuntimes {
     }
 }
 
-/// What a pod needs of its node, as far as the cluster knows.
+/// A pod's runtime and architecture requirements, as far as the cluster knows them.
 #[derive(Debug, Default)]
 pub struct Needs {
     handlers: BTreeSet<String>,
-    /// The architectures of its imported container images.
+    /// The architectures of the pod's imported container images.
     architectures: BTreeSet<String>,
-    /// The architectures for which a registry lacks one of its images.
+    /// The architectures for which a registry lacks one of the pod's images.
     excluded: BTreeSet<String>,
-    /// The canonical names of its images that come from a registry.
+    /// The canonical names of the pod's images that come from a registry.
     pulled_images: Vec<String>,
     /// Whether the pod chooses its runtime itself.
     names_handler: bool,
-    /// Whether one of its images may be a container image that no node has tried yet.
+    /// Whether one of the pod's images may be a container image that no node has tried to pull yet.
     pub(crate) is_uncertain: bool,
 }
 
 impl Needs {
-    /// The needs of a stored pod in a cluster with these nodes.
+    /// Computes the requirements of a stored pod in a cluster with these nodes.
     pub fn of(view: &View, pod: &Object, nodes: &[&NodeRuntimes]) -> Self {
         let pod = pod.fields(POD);
         let mut needs = Self::default();
@@ -126,8 +126,9 @@ impl Needs {
             .extend(named.filter_map(Value::as_str).map(str::to_owned));
         let is_named = !needs.handlers.is_empty();
         needs.names_handler = is_named;
-        // As in Kubernetes, the node reports an unknown handler. A node with one of Coracle's own
-        // handlers may still join.
+        // Ignore an unknown handler, so that the pod is placed and its node reports the error, as
+        // in Kubernetes. Coracle's own handlers stay required, because a node that has one may
+        // still join.
         let is_offered =
             |handler: &String| nodes.iter().any(|node| node.handlers.contains(handler));
         needs.handlers.retain(|handler| {
@@ -160,7 +161,8 @@ impl Needs {
                 needs.is_uncertain |= !is_container && !is_named;
                 needs.pulled_images.push(name);
             }
-            // A name can have a variant for each runtime, and then the pod's own choice counts.
+            // An image name can have a variant for each runtime, so the pod's own choice takes
+            // precedence.
             needs
                 .handlers
                 .extend((is_container && !is_named).then(|| CONTAINER_HANDLER.to_owned()));
@@ -168,7 +170,8 @@ impl Needs {
         needs
     }
 
-    /// Why a node cannot run the pod, in the words of a scheduler's message; `None` when it can.
+    /// Returns why a node cannot run the pod, worded for the scheduler's message, or `None` if it
+    /// can.
     pub fn refusal(&self, node: &NodeRuntimes) -> Option<String> {
         if let Some(handler) = self.handlers.difference(&node.handlers).next() {
             return Some(format!("node(s) didn't have the runtime {handler}"));

@@ -1,8 +1,8 @@
-//! The scheduler: changes in, decisions out.
+//! The scheduler's state machine, which turns changes into decisions.
 //!
-//! A pod that makes a part of the scheduler panic waits like one that fits nowhere, and the others
-//! are placed. State stays sound: all that the scheduler knows of the cluster is derived from the
-//! view, and is made anew after a panic.
+//! If the scheduler panics on a pod, that pod waits as if it were unschedulable, and the others are
+//! still placed. This is safe because all that the scheduler knows about the cluster is derived
+//! from the view, and is rebuilt after a panic.
 
 mod reservation;
 mod search;
@@ -26,20 +26,21 @@ use crate::queue::Queue;
 use crate::reasons::{self, summary};
 use crate::volumes::Volumes;
 
-/// The pods with this `schedulerName` are ours.
+/// This scheduler handles the pods with this `schedulerName`.
 const NAME: &str = "default-scheduler";
 /// The resources that placement depends on, in the order of a resync.
 const WATCHED: [GroupResource; 3] = [NAMESPACES, NODES, PODS];
-/// How many objects of a resync are looked at in one call: it stays under a millisecond.
+/// The number of objects that one call processes during a resync, which keeps it under a
+/// millisecond.
 const OBJECTS_PER_SLICE: usize = 64;
-/// How many pods get a sample of the full size at once, and how far apart after that. More pods are
-/// a flood.
+/// The rate limit for full-size node samples: a burst of this many pods, then one every
+/// `FULL_SAMPLE_MILLIS`. A higher rate counts as a flood.
 const FULL_SAMPLES_MAX: u32 = 1000;
 const FULL_SAMPLE_MILLIS: u64 = 50;
 
 /// Places pods on nodes.
 ///
-/// All that it knows is derived: [`Self::resync`] makes it anew from a view.
+/// All of its state is derived, and [`Self::resync`] rebuilds it from a view.
 #[derive(Debug, Default)]
 pub struct Scheduler {
     cluster: ClusterView,
@@ -49,23 +50,23 @@ pub struct Scheduler {
     assumed: BTreeMap<ObjectKey, (Arc<PodInfo>, Arc<str>)>,
     /// Pods that hold a place in `cluster` until their claims are bound.
     reserved: BTreeMap<ObjectKey, Reservation>,
-    /// What of a resync is still to be looked at: before its end nothing is placed, because what is
-    /// placed already is not known.
+    /// The remainder of a resync. Nothing is scheduled until it finishes, because the existing
+    /// placements are not all known yet.
     sweep: Sweep,
-    /// Where the next pod begins to look, so that a sample is not always of the same nodes.
+    /// Where the next search starts, so that samples rotate through all nodes.
     next_node: Arc<str>,
-    /// A pod in a large cluster takes a token for a sample of the full size.
+    /// In a large cluster, each full-size sample takes a token.
     full_samples: TokenBucket<FULL_SAMPLES_MAX, FULL_SAMPLE_MILLIS>,
     shared: Shared,
-    /// The last pod that fitted nowhere, the cluster's version then, and the message. Its siblings
-    /// need no search.
+    /// The last pod that fit nowhere, with the cluster's version at the time and the message.
+    /// Identical pods skip the search while the version is unchanged.
     hopeless: Option<(Arc<PodInfo>, u64, String)>,
     /// The latest known time, for pods that are queued between calls.
     now: Instant,
 }
 
 impl Scheduler {
-    /// A scheduler without state. Call [`Self::resync`].
+    /// Creates an empty scheduler. Call [`Self::resync`] before using it.
     pub fn new() -> Self {
         Self::default()
     }
@@ -81,9 +82,10 @@ impl Scheduler {
         };
     }
 
-    /// Takes note of a change.
+    /// Updates the scheduler's state with a change to an object.
     pub fn observe(&mut self, change: &Change) {
-        // Each decision reads these objects from its view.
+        // These objects are not cached, because each decision reads them from its view. A change to
+        // one only needs to trigger a retry.
         let is_read = |object: &Arc<Object>| match &object.key().resource {
             resource if *resource == PERSISTENT_VOLUMES => PersistentVolume(&object.value(None))
                 .why_unavailable()
@@ -116,8 +118,8 @@ impl Scheduler {
         }
     }
 
-    /// Decides on at most `budget` pods; one that the view no longer has is dropped. Nothing is
-    /// decided before a resync is over.
+    /// Makes decisions for at most `budget` pods, dropping any that are no longer in the view.
+    /// Returns no decisions until a resync has finished.
     pub fn schedule(
         &mut self,
         view: &View,
@@ -133,7 +135,7 @@ impl Scheduler {
             return Vec::new();
         }
         let mut decisions = Vec::new();
-        // A panic begins another sweep.
+        // Check the sweep each time, because a panic starts a new one.
         while decisions.len() < budget && self.sweep.is_over() {
             let Some(key) = self.queue.pop(now.mono) else {
                 break;
@@ -163,6 +165,7 @@ impl Scheduler {
             self.reserved.remove(&pod.key);
             self.cluster = ClusterView::default();
             self.hopeless = None;
+            // Bindings in flight are not in the view yet, so the sweep would not restore them.
             for (pod, node) in self.assumed.values() {
                 self.cluster.place(pod, node);
             }
@@ -174,13 +177,13 @@ impl Scheduler {
         })
     }
 
-    /// Takes the result of a decision: `ok` says whether the API server accepted its writes.
+    /// Reports the outcome of a decision. `ok` is whether the API server accepted its writes.
     pub fn finished(&mut self, now: Now, pod: &ObjectKey, ok: bool) {
         self.now = now.mono;
         self.reservation_finished(pod, ok);
         if ok {
-            // It stays assumed until the bound pod is observed: changes from before its binding may
-            // still come.
+            // The pod stays assumed until its bound version is observed, because changes from
+            // before the binding may still arrive.
             if self.assumed.contains_key(pod) {
                 self.queue.remove(pod);
             }
@@ -189,6 +192,7 @@ impl Scheduler {
         let Some((assumed, _)) = self.assumed.remove(pod) else {
             return;
         };
+        // The pod may have been deleted and recreated under the same name in the meantime.
         let still_there = self
             .pods
             .get(pod)
@@ -196,11 +200,12 @@ impl Scheduler {
         if still_there {
             self.cluster.remove(pod);
             self.queue.retry(pod, now.mono);
+            // The room that was assumed for this pod is free again.
             self.queue.wake_all(now.mono);
         }
     }
 
-    /// When to call [`Self::schedule`]; [`Instant::ZERO`] means at once.
+    /// Returns when to call [`Self::schedule`] next. [`Instant::ZERO`] means immediately.
     pub fn next_wakeup(&self) -> Option<Instant> {
         if self.sweep.is_over() {
             self.queue.next_wakeup()
@@ -236,7 +241,7 @@ impl Scheduler {
     fn take_pod(&mut self, object: &Arc<Object>) {
         let key = object.key();
         if self.cluster.is_up_to_date(object) {
-            // Most changes of a placed pod are of its status, and not worth decoding.
+            // Most changes to a placed pod only affect its status, and are not worth decoding.
             return;
         }
         let bound = self
@@ -258,7 +263,7 @@ impl Scheduler {
             }
             let node: Arc<str> = pod.node_name.as_str().into();
             match self.cluster.placed_pod(key) {
-                // A resized pod may leave room.
+                // A resized pod may have freed resources.
                 Some(before) if before.requests != pod.requests => self.queue.wake_all(self.now),
                 Some(before) if before.labels == pod.labels && before.is_going == pod.is_going => {}
                 _ => self.queue.wake_for_pods(self.now),
@@ -271,7 +276,7 @@ impl Scheduler {
             .get(key)
             .is_some_and(|(assumed, _)| assumed.uid == pod.uid)
         {
-            // Its binding is on the way; a status of it changes nothing.
+            // The pod's binding is in flight, so do not queue it again.
             self.pods.insert(key.clone(), pod);
             return;
         }
@@ -289,7 +294,7 @@ impl Scheduler {
             self.cluster
                 .nominate(&pod, Some(&pod.nominated_node.as_str().into()));
         }
-        // A pod's own status is written by its decisions: only another change needs another
+        // The scheduler's own decisions write the pod's status, so only other changes need another
         // attempt.
         let wishes = |pod: &PodInfo| PodInfo {
             nominated_node: String::new(),
@@ -338,11 +343,14 @@ impl Scheduler {
     fn decide(&mut self, view: &View, pod: &Arc<PodInfo>, rng: &mut Rng) -> Decision {
         let key = pod.key.clone();
         let uid = pod.uid.clone();
+        // Release the pod's own reservation first, so that it does not compete with itself.
         let reservation = self.release(&key);
         let nodes = self.cluster.nodes().len();
         if nodes == 0 {
             return self.refuse(pod, reasons::NO_NODES.to_owned());
         }
+        // Claims and nominations are specific to one pod, so only other pods can share a cached
+        // failure.
         let is_ordinary = pod.claims.is_empty()
             && pod.nominated_node.is_empty()
             && !self.cluster.is_nominated(&key);
@@ -370,6 +378,8 @@ impl Scheduler {
         };
         let refusals = match self.find(view, pod, &volumes, rng) {
             Ok(node) => {
+                // Count the pod as placed right away, so that later decisions see its resources as
+                // taken.
                 self.cluster.place(pod, &node);
                 self.queue.wake_for_pods(self.now);
                 if let Some(claim) = &volumes.pending {
@@ -406,7 +416,7 @@ impl Scheduler {
                     self.hopeless =
                         Some((Arc::clone(pod), self.cluster.version(), message.clone()));
                 }
-                // It keeps the node that it was promised while the victims go.
+                // The pod keeps its nominated node while the victims terminate.
                 (
                     Some(pod.nominated_node.clone()).filter(|node| !node.is_empty()),
                     Vec::new(),
@@ -424,8 +434,8 @@ impl Scheduler {
     }
 }
 
-/// Reads the fields of an object that placement needs. One whose reading panics counts as absent:
-/// nothing was changed by then.
+/// Reads the fields of an object that scheduling needs. If that panics, the object is treated as
+/// absent, which is safe because no state has changed yet.
 fn read<T>(object: &Object, read: impl FnOnce() -> Option<T>) -> Option<T> {
     caught(read).unwrap_or_else(|panic| {
         tracing::error!(key = %object.key(), panic, "the scheduler cannot read an object, and goes on without it");

@@ -1,4 +1,5 @@
-//! Which of the nodes that can take a pod is the best: 0 to 100 from each plugin, times its weight.
+//! Scoring of the nodes that can run a pod. Each plugin gives 0 to 100 points, multiplied by its
+//! weight.
 
 use coracle_api::well_known::{HOSTNAME_LABEL, ZONE_LABEL};
 use coracle_store::NameKey;
@@ -16,11 +17,11 @@ const LEAST_ALLOCATED: i64 = 1;
 const BALANCED_ALLOCATION: i64 = 1;
 const SPREAD: i64 = 2;
 const POD_AFFINITY: i64 = 2;
-/// Where pods of one controller are spread by default: over nodes with a skew of 3, over zones with
-/// one of 5.
+/// The default spread of one controller's pods: across nodes with a maximum skew of 3, and across
+/// zones with a maximum skew of 5.
 const DEFAULT_TOPOLOGIES: [(&str, i64); 2] = [(HOSTNAME_LABEL, 3), (ZONE_LABEL, 5)];
 
-/// The score of each node, in their order.
+/// Returns the score of each node, in the order of `nodes`.
 pub(crate) fn scores(pod: &PodInfo, around: &Surroundings, nodes: &[&Node]) -> Vec<i64> {
     let mut totals: Vec<i64> = nodes
         .iter()
@@ -33,6 +34,7 @@ pub(crate) fn scores(pod: &PodInfo, around: &Surroundings, nodes: &[&Node]) -> V
             *total += weight * score;
         }
     };
+    // Skip each plugin that would give all nodes the same score.
     if nodes.iter().any(|node| {
         node.spec
             .taints
@@ -67,7 +69,7 @@ pub(crate) fn scores(pod: &PodInfo, around: &Surroundings, nodes: &[&Node]) -> V
     totals
 }
 
-/// Whether a manifest prefers some nodes for this pod.
+/// Returns whether explicit preferences, the pod's own or those of other pods, favor some nodes.
 pub(crate) fn has_preferences(pod: &PodInfo, around: &Surroundings) -> bool {
     !pod.preferred_nodes.is_empty()
         || !around.preferred.is_empty()
@@ -127,8 +129,8 @@ fn preference(pod: &PodInfo, node: &Node) -> i64 {
     matching.map(|(weight, _)| weight).sum()
 }
 
-/// How many pods that the constraints select are where this node is; domains with many nodes weigh
-/// more.
+/// Returns the weighted number of pods that the soft spread constraints select in this node's
+/// domains. Topologies with more domains weigh more.
 fn crowd(pod: &PodInfo, around: &Surroundings, node: &Node) -> i64 {
     let soft = pod
         .spread
@@ -137,7 +139,7 @@ fn crowd(pod: &PodInfo, around: &Surroundings, node: &Node) -> i64 {
         .filter(|(constraint, _)| !constraint.required);
     let parts = soft.map(|(constraint, counts)| {
         let value = node.spec.labels.get(&constraint.topology_key);
-        // A node outside the topology is the worst of all.
+        // A node without the topology label gets the worst score.
         let here = value.map_or(i64::from(i32::MAX), |value| {
             counts.counts.get(value).copied().unwrap_or(0)
         });
@@ -160,7 +162,8 @@ pub(crate) fn default_domains(labels: &Labels) -> [Option<NameKey>; 2] {
     DEFAULT_TOPOLOGIES.map(|(topology, _)| labels.get(topology).map(|value| NameKey::copied(value)))
 }
 
-/// The default spread: how many pods of the same controller are where each node is.
+/// Computes the default spread: for each node, the weighted number of the same controller's pods in
+/// its domains.
 fn siblings(pod: &PodInfo, nodes: &[&Node]) -> Vec<i64> {
     let here = |node: &Node| {
         pod.owner
@@ -193,7 +196,7 @@ fn siblings(pod: &PodInfo, nodes: &[&Node]) -> Vec<i64> {
     sums
 }
 
-/// The most gets 100, none gets 0.
+/// Normalizes so that the highest value scores 100 and zero scores 0.
 fn most(values: Vec<i64>) -> Vec<i64> {
     let max = values.iter().copied().max().unwrap_or(0);
     values
@@ -202,7 +205,7 @@ fn most(values: Vec<i64>) -> Vec<i64> {
         .collect()
 }
 
-/// The fewest get the most: `100 * (max + min - value) / max`.
+/// Normalizes so that the lowest value scores 100: `100 * (max + min - value) / max`.
 fn fewest(values: Vec<i64>) -> Vec<i64> {
     let max = values.iter().copied().max().unwrap_or(0);
     let min = values.iter().copied().min().unwrap_or(0);
@@ -218,7 +221,7 @@ fn fewest(values: Vec<i64>) -> Vec<i64> {
         .collect()
 }
 
-/// The most gets 100, the least 0.
+/// Normalizes so that the highest value scores 100 and the lowest scores 0.
 fn between(values: Vec<i64>) -> Vec<i64> {
     let max = values.iter().copied().max().unwrap_or(0);
     let min = values.iter().copied().min().unwrap_or(0);

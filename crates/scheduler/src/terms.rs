@@ -10,21 +10,21 @@ use serde_json::Value;
 
 pub(crate) type Labels = BTreeMap<String, String>;
 
-/// One term of (anti-)affinity to pods.
+/// A pod affinity or anti-affinity term.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct PodTerm {
     selector: LabelSelector,
     namespaces: Vec<String>,
-    /// The selector of namespaces' labels; `None` where the term has none.
     namespace_selector: Option<LabelSelector>,
     pub(crate) topology_key: String,
 }
 
 impl PodTerm {
-    /// A term of a pod in `namespace` with these labels.
+    /// Reads a term of a pod in `namespace` with these labels.
     pub(crate) fn of(term: PodAffinityTerm<'_>, namespace: &str, labels: &Labels) -> Self {
         let mut namespaces: Vec<String> = term.namespaces().map(str::to_owned).collect();
         let selects = !term.namespace_selector().is_null();
+        // A term that specifies no namespaces applies to the pod's own.
         if namespaces.is_empty() && !selects {
             namespaces.push(namespace.to_owned());
         }
@@ -44,7 +44,7 @@ impl PodTerm {
         }
     }
 
-    /// Whether it means a pod in `namespace` (which has `namespace_labels`) with these labels.
+    /// Returns whether the term matches a pod in `namespace` with these labels.
     pub(crate) fn matches<'a>(
         &self,
         namespace: &str,
@@ -68,7 +68,7 @@ pub(crate) struct Spread {
     pub(crate) max_skew: i64,
     pub(crate) min_domains: usize,
     pub(crate) topology_key: String,
-    /// `DoNotSchedule`, or else `ScheduleAnyway`.
+    /// `true` for `DoNotSchedule`, and `false` for `ScheduleAnyway`.
     pub(crate) required: bool,
     pub(crate) selector: LabelSelector,
     /// Whether nodes that the pod's node affinity excludes are left out of the count.
@@ -102,7 +102,7 @@ fn selector(value: &Value) -> LabelSelector {
     LabelSelector::from_value(value).unwrap_or_else(|_| LabelSelector::nothing())
 }
 
-/// `matchLabelKeys`: the pod's own values of these labels are added to the selector.
+/// Implements `matchLabelKeys` by adding the pod's own values of these labels to the selector.
 fn same_labels(
     selector: &mut LabelSelector,
     keys: List<'_, &str>,

@@ -1,5 +1,5 @@
-//! The nodes that a pod's claims allow, and the writes that tie its unbound claims to the chosen
-//! node.
+//! Volume scheduling: the nodes that a pod's claims allow, and the writes that tie its unbound
+//! claims to the chosen node.
 //!
 //! Claims and volumes are read from the view at each decision, so a pod without claims costs
 //! nothing.
@@ -29,7 +29,7 @@ pub(crate) type Patches = Vec<(ObjectKey, Value)>;
 /// The claims of one pod.
 #[derive(Debug, Default)]
 pub(crate) struct Volumes {
-    /// Claims that have their volume, by name.
+    /// The claims that already have a volume, by name.
     fixed: Vec<(Arc<str>, Volume)>,
     open: Vec<Open>,
     /// A claim that is not bound yet.
@@ -39,7 +39,7 @@ pub(crate) struct Volumes {
 #[derive(Debug)]
 struct Volume {
     stored: Decoded,
-    /// One of these must match a node, unless there are none.
+    /// The volume's node affinity. A node must match one of the terms, unless there are none.
     terms: Vec<NodeTerm>,
 }
 
@@ -71,11 +71,11 @@ impl Volume {
 }
 
 impl Volumes {
-    /// Reads a pod's claims. `taken` has the volumes that are being reserved for other pods.
+    /// Reads a pod's claims. `taken` says whether a volume is being reserved for another pod.
     ///
     /// # Errors
     ///
-    /// Why no node can take the pod.
+    /// Fails with a message if a claim keeps the pod from running on any node.
     pub(crate) fn of(
         view: &View,
         cluster: &ClusterView,
@@ -101,6 +101,8 @@ impl Volumes {
                 volumes.pending = Some(Arc::clone(name));
             }
             let named = claim.volume_key();
+            // Compare UIDs, so that a recreated claim does not get the volume of an earlier one
+            // with the same name.
             let is_own = |(stored, volume): &Decoded| {
                 PersistentVolume(volume).spec().claim_ref().uid() == claim.metadata().uid()
                     && named.as_ref().is_none_or(|key| key == stored.key())
@@ -131,7 +133,7 @@ impl Volumes {
         Ok(volumes)
     }
 
-    /// Why the claims keep the pod off a node.
+    /// Returns why the pod's claims rule out a node, if they do.
     pub(crate) fn refusal(&self, node: &Node) -> Option<Refusal> {
         if !self.fixed.iter().all(|(_, volume)| volume.is_at(node)) {
             return Some(Refusal::for_good(AFFINITY));
@@ -141,8 +143,8 @@ impl Volumes {
             .then(|| Refusal::for_good(NO_VOLUME))
     }
 
-    /// The writes that give each open claim a volume on this node; `None` where one cannot have
-    /// any.
+    /// Returns the writes that give each unbound claim a volume on this node, or `None` if some
+    /// claim cannot get one there.
     pub(crate) fn patches(&self, node: &Node) -> Option<Patches> {
         let mut patches = Patches::new();
         let mut chosen = BTreeSet::new();
@@ -154,6 +156,7 @@ impl Volumes {
         {
             let claim = PersistentVolumeClaim(claim);
             let class = StorageClass(class);
+            // Once a node is selected, provisioning may have begun there, so no other node will do.
             match claim.metadata().annotations().get(SELECTED_NODE) {
                 Some(selected) if *selected == *node.name => continue,
                 Some(_) => return None,
@@ -177,14 +180,16 @@ impl Volumes {
                     json!({"metadata": {"annotations": {SELECTED_NODE: &*node.name}}}),
                 ),
             };
+            // The resource version makes the patch fail if someone else has changed the object
+            // first.
             patch["metadata"]["resourceVersion"] = target.revision().to_string().into();
             patches.push((target.key().clone(), patch));
         }
         Some(patches)
     }
 
-    /// The sentence for a pod that waits because the node of one of its local volumes takes no
-    /// pods.
+    /// Returns the message for a pod that is pending because the node of one of its local volumes
+    /// is unavailable.
     pub(crate) fn absence(&self, cluster: &ClusterView) -> Option<String> {
         const AWAY: [&str; 2] = [NOT_READY, UNREACHABLE];
         self.fixed.iter().find_map(|(claim, volume)| {
@@ -208,7 +213,7 @@ impl Volumes {
     }
 }
 
-/// Whether the pod may use an existing claim. The error continues a sentence about the claim.
+/// Checks that the pod may use an existing claim. The error message follows the claim's name.
 fn check_use(
     view: &View,
     cluster: &ClusterView,
@@ -231,6 +236,8 @@ fn check_use(
         volume.ephemeral().exists()
             && storage::claim_name(&pod.key.name, volume).as_deref() == Some(&*key.name)
     };
+    // An ephemeral volume must not take over an unrelated claim that has the same name. The cheap
+    // checks come first, to avoid decoding the pod.
     if key.name.starts_with(&*pod.key.name)
         && metadata
             .controller()

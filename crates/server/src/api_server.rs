@@ -33,7 +33,7 @@ use futures_util::future::BoxFuture;
 use crate::extensions::Extensions;
 use crate::http::fair::Turn;
 
-/// Answers the requests of clients, nodes and controllers.
+/// Serves the requests of clients, nodes and controllers.
 #[derive(Debug)]
 pub struct ApiServer {
     pub replica: Arc<Replica>,
@@ -42,11 +42,11 @@ pub struct ApiServer {
     pub rng: Arc<Mutex<Rng>>,
     pub keyring: Arc<Keyring>,
     pub authenticator: Authenticator,
-    /// The client for webhooks and aggregated API servers, and the ways to their pods.
+    /// The client for webhooks and aggregated API servers.
     pub extensions: Extensions,
     pub data_plane: Arc<DataPlane>,
     pub key_values: Arc<KeyValues>,
-    /// The sources of the metrics API.
+    /// The data sources for the metrics API.
     pub nodes: Arc<Nodes>,
     pub peers: Arc<Peers>,
 }
@@ -82,7 +82,7 @@ impl KeyHolder for ApiServer {
 }
 
 impl ApiServer {
-    /// A generator of its own for one request or task.
+    /// Returns an independent random number generator for one request or task.
     pub fn fork_rng(&self) -> Rng {
         self.rng
             .lock()
@@ -99,7 +99,7 @@ impl ApiServer {
         }
     }
 
-    /// The imported images of the cluster, as this member reaches them.
+    /// Returns this member's handle to the cluster's imported images.
     pub fn copies(&self) -> Copies {
         Copies {
             link: self.link(),
@@ -107,7 +107,7 @@ impl ApiServer {
         }
     }
 
-    /// The files of the cluster's local volumes, as this member reaches them.
+    /// Returns this member's handle to the files of the cluster's local volumes.
     pub fn volumes(&self) -> Volumes {
         Volumes {
             link: self.link(),
@@ -132,14 +132,15 @@ impl ApiServer {
         self.replica.run_update(self, update, no_calls).await
     }
 
-    /// Takes a request to its end, or to the stream that it turns into. `turn` is the slot that a
-    /// client over a socket holds.
+    /// Runs a request until it completes or turns into a stream. `turn` is the concurrency slot
+    /// held by a client that connected over a socket.
     pub(crate) async fn answer(&self, request: Request, turn: Option<&mut Turn>) -> Answer {
         self.answer_from(self, request, Requester::Unconditional, turn)
             .await
     }
 
-    /// The same for a client. Its writes count only while the cluster accepts its credential.
+    /// Like [`Self::answer`], but for a client, whose writes take effect only while the cluster
+    /// accepts its credential.
     pub(crate) fn answer_client(
         &self,
         credential: Option<&Credential>,
@@ -152,7 +153,7 @@ impl ApiServer {
         self.answer_from(self, request, requester, turn)
     }
 
-    /// [`Self::answer`] over the views of `member`.
+    /// Like [`Self::answer`], but uses the views of `member`.
     pub(crate) async fn answer_from(
         &self,
         member: &(impl KeyHolder + Sync),
@@ -187,13 +188,13 @@ impl ApiServer {
         }
     }
 
-    /// The usage of the cluster's nodes, this process's first.
+    /// Returns the resource usage of the cluster's nodes, starting with those in this process.
     async fn usage(&self) -> serde_json::Value {
         let mut usages = self.nodes.usage.all();
         let others = self.peers.usage().await;
         let view = self.replica.view();
         for mut usage in others {
-            // A worker must not steer the autoscalers of other nodes' pods.
+            // A worker must not be able to influence autoscaling by reporting on other nodes' pods.
             usage
                 .containers
                 .retain(|container| is_own_pod(&view, &usage.node, &container.pod));
@@ -202,10 +203,13 @@ impl ApiServer {
         serde_json::json!(usages)
     }
 
-    /// Answers a request that must end in a whole response: those of nodes.
+    /// Serves a request that must produce a complete response rather than a stream, such as a
+    /// node's.
     ///
-    /// The box keeps the request's large future out of each caller, an embedding program included.
+    /// The future is large, so it is boxed to keep it out of every caller, including embedding
+    /// programs.
     pub fn respond(&self, request: Request) -> BoxFuture<'_, Response> {
+        // A worker has only part of the state, so it forwards the request to a full member.
         if self.replica.is_worker {
             return Box::pin(async move {
                 let answer = self
@@ -218,8 +222,8 @@ impl ApiServer {
         Box::pin(async move { self.answer(request, None).await.into_response() })
     }
 
-    /// The same for a request of the control plane: its transactions count in the term of its lead
-    /// only.
+    /// Like [`Self::respond`], but for a request from the control plane. Its transactions take
+    /// effect only during the leader's `term`.
     pub async fn respond_in_term(&self, request: Request, term: u64) -> Response {
         if request.path == IDLE_TIMES_PATH {
             return self.idle_times().await;
@@ -237,7 +241,7 @@ impl ApiServer {
         }
     }
 
-    /// The traffic through all members, and whether every living member has answered.
+    /// Returns the traffic through all members, and whether every reachable member responded.
     pub(crate) async fn traffic(&self) -> (Vec<ServiceTraffic>, bool) {
         let others = self.peers.traffic().await;
         let is_complete = others.iter().all(Option::is_some);
@@ -252,8 +256,8 @@ impl ApiServer {
         )
     }
 
-    /// Answers the controller of scale to zero with [`IdleTimes`]. 503 if a living member does not
-    /// answer; then nothing stops.
+    /// Returns [`IdleTimes`] to the scale-to-zero controller. If a reachable member does not
+    /// respond, this returns 503 so that nothing is scaled down.
     async fn idle_times(&self) -> Response {
         let (reports, true) = self.traffic().await else {
             return Status::failure(503, None, "a member did not report its traffic").into();
@@ -266,6 +270,7 @@ impl ApiServer {
             ..
         } in reports
         {
+            // A Service has been idle only since its most recent traffic on any member.
             let least = times
                 .entry(namespace)
                 .or_default()

@@ -1,8 +1,8 @@
-//! The audit log on disk: a line an event, in files of a bounded size and number.
+//! The audit log on disk: one line per event, in files of limited size and number.
 //!
-//! `coracle-apiserver` decides the content. Events wait in a queue for the log's thread. Requests
-//! wait while the queue is full, so the log misses none. The end of a stream cannot wait, and is
-//! only counted when the queue is full.
+//! `coracle-apiserver` decides the content. Events are queued for the log's thread. Requests wait
+//! while the queue is full, so none are missed. The event for the end of a stream cannot wait, so
+//! it is dropped with an error message if the queue is full.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write as _};
@@ -12,16 +12,16 @@ use coracle_apiserver::audit::Policy;
 use coracle_replica::{Error, ErrorKind};
 use tokio::sync::mpsc;
 
-/// How many events wait for the thread.
+/// The capacity of the event queue.
 const WAITING_MAX: usize = 4_096;
-/// How many bytes a file has before the next is begun (Kubernetes' example of
-/// `--audit-log-maxsize`).
+/// The default size at which the log rotates. It matches the Kubernetes example for
+/// `--audit-log-maxsize`.
 const FILE_BYTES: u64 = 100 << 20;
-/// How many rotated files the log keeps.
+/// How many rotated files are kept by default.
 const OLDER_FILES: usize = 10;
 
-/// Options of the audit log, which records HTTP requests as `audit.k8s.io/v1` Events, one JSON
-/// object a line.
+/// Options for the audit log, which records HTTP requests as `audit.k8s.io/v1` Events, one JSON
+/// object per line.
 ///
 /// ```
 /// # #[tokio::main]
@@ -39,10 +39,10 @@ const OLDER_FILES: usize = 10;
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct AuditOptions {
-    /// The log file. Rotated files lie beside it, and `FILE.1` is the newest.
+    /// The log file. Rotated files are stored next to it, with `FILE.1` being the newest.
     pub file: PathBuf,
-    /// A `Policy` of `audit.k8s.io/v1`, as YAML or JSON. Without one the log has the metadata of
-    /// every request (no bodies, so no Secrets).
+    /// An `audit.k8s.io/v1` `Policy`, as YAML or JSON. Without one, the log records the metadata of
+    /// every request. It then contains no bodies, and therefore no Secrets.
     pub policy: Option<String>,
     /// The size in bytes at which the log rotates.
     pub file_bytes: u64,
@@ -51,8 +51,8 @@ pub struct AuditOptions {
 }
 
 impl AuditOptions {
-    /// Options that log the metadata of every request to this file, and keep ten rotated files of
-    /// 100 MiB.
+    /// Creates options that log the metadata of every request to `file`, and keep ten rotated files
+    /// of 100 MiB each.
     pub fn new(file: impl Into<PathBuf>) -> Self {
         Self {
             file: file.into(),
@@ -63,7 +63,6 @@ impl AuditOptions {
     }
 }
 
-/// The log.
 #[derive(Debug)]
 pub struct AuditLog {
     pub(crate) policy: Policy,
@@ -71,8 +70,8 @@ pub struct AuditLog {
 }
 
 impl AuditLog {
-    /// Opens the log and starts its thread, which ends when the log is dropped and everything is
-    /// written.
+    /// Opens the log and starts its thread. The thread exits once the log is dropped and every
+    /// queued event is written.
     pub fn start(options: &AuditOptions) -> Result<Self, Error> {
         let policy = match &options.policy {
             None => Policy::metadata(),
@@ -101,7 +100,7 @@ impl AuditLog {
         Ok(Self { policy, lines })
     }
 
-    /// Writes a line; waits while there are too many.
+    /// Queues a line, waiting while the queue is full.
     pub(crate) async fn write(&self, line: Option<String>) {
         if let Some(line) = line {
             let _ = self.lines.send(line).await;
@@ -118,7 +117,7 @@ impl AuditLog {
     }
 }
 
-/// The file that is written, and those before it.
+/// The current log file and its rotated predecessors.
 #[derive(Debug)]
 struct Files {
     path: PathBuf,
@@ -143,6 +142,7 @@ impl Files {
 
     fn write(&mut self, line: &str) -> io::Result<()> {
         let length = line.len() as u64 + 1;
+        // Never rotate an empty file. A line that exceeds the limit gets a file to itself.
         if self.bytes > 0 && self.bytes + length > self.bytes_max {
             self.rotate()?;
         }
@@ -152,6 +152,7 @@ impl Files {
     }
 
     fn rotate(&mut self) -> io::Result<()> {
+        // Rename the oldest first, so that only the last file is overwritten.
         for number in (1..self.older).rev() {
             match fs::rename(older(&self.path, number), older(&self.path, number + 1)) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),

@@ -1,5 +1,5 @@
-//! Calls of webhooks and of aggregated API servers. `coracle-apiserver` builds the requests and
-//! judges the answers.
+//! Calls to webhooks and aggregated API servers. `coracle-apiserver` builds the requests and
+//! interprets the responses.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -27,15 +27,15 @@ use crate::api_server::ApiServer;
 use crate::http::fair::{PriorityLevels, Turn};
 use crate::limits::Limits;
 
-/// How many times as many requests may wait for webhooks as may run.
+/// How many requests may wait for webhooks, as a multiple of the number that may run.
 const WAITING_FACTOR: usize = 4;
 
 /// A member's client and credentials for calls to other servers.
 #[derive(Debug)]
 pub struct Extensions {
     pub(crate) client: Client,
-    /// The turns of requests that wait for a webhook. They give up their ordinary turn, so that a
-    /// webhook that hangs does not hold up the request that removes it.
+    /// The concurrency slots for requests that are waiting for a webhook. Such requests give up
+    /// their normal slot, so that a hung webhook cannot block the request that removes it.
     waiting: PriorityLevels,
     scripts: BTreeMap<String, WebhookScript>,
     keyring: Arc<Keyring>,
@@ -63,7 +63,8 @@ impl Extensions {
         }
     }
 
-    /// An aggregated API server, with the certificate that the front proxy shows to it.
+    /// Describes an aggregated API server, with the client certificate that the front proxy
+    /// presents to it.
     pub(crate) fn server(&self, backend: Backend) -> Result<Server, Status> {
         let mut kept = self
             .front_proxy
@@ -71,6 +72,8 @@ impl Extensions {
             .unwrap_or_else(PoisonError::into_inner);
         let identity = self.keyring.identity();
         let now = Clock::system().now().wall;
+        // The certificate is issued on first use, and again after a key rotation or when it is due
+        // for renewal.
         if kept.as_ref().is_none_or(|(signed, under)| {
             *under != identity.generation() || tls::is_due(signed, now)
         }) {
@@ -95,8 +98,8 @@ impl Extensions {
 }
 
 impl ApiServer {
-    /// Answers a controller's read from an aggregated API server, such as a metrics adapter. 503
-    /// where the server does not answer.
+    /// Serves a controller's read from an aggregated API server, such as a metrics adapter. Returns
+    /// 503 if that server does not respond.
     pub(crate) async fn read_aggregated(&self, backend: Backend, request: &Request) -> Response {
         let outcome = self
             .ask_aggregated(
@@ -115,8 +118,8 @@ impl ApiServer {
     ///
     /// # Errors
     ///
-    /// 429 when too many requests wait for webhooks, 503 when the member stops. No failure policy
-    /// may ignore these.
+    /// Fails with 429 if too many requests are waiting for webhooks, and with 503 if the member is
+    /// stopping. No failure policy may ignore these errors.
     pub(crate) async fn call_webhooks(
         &self,
         calls: &[WebhookCall],
@@ -130,6 +133,8 @@ impl ApiServer {
             .shutdown
             .run_until_cancelled(join_all(calls.iter().map(|one| call(self, one))))
             .await;
+        // Check again after the calls. The shutdown itself may have made them fail, and
+        // `failurePolicy: Ignore` would then admit the request.
         outcomes
             .filter(|_| !self.replica.shutdown.is_cancelled())
             .ok_or_else(stopping)

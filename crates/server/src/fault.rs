@@ -1,8 +1,8 @@
-//! Faults of a client's requests and watches, as data. Tests build them, and administrators send
-//! the same as JSON.
+//! Faults to inject into a client's requests and watches, as data. Tests build them in Rust, and
+//! administrators send them as JSON.
 //!
-//! Each is something that a real Kubernetes does to its clients. `docs/reference/faults.md` says
-//! how each arises there.
+//! Each fault is something that a real Kubernetes cluster does to its clients.
+//! `docs/reference/faults.md` explains how each one arises there.
 
 pub mod injector;
 pub mod text;
@@ -13,51 +13,51 @@ use std::time::Duration;
 use coracle_api::Registry;
 use serde::{Deserialize, Serialize};
 
-/// The longest delay or lag, in seconds: a day.
+/// The longest delay or lag, in seconds: one day.
 const SECONDS_MAX: u32 = 86_400;
-/// The bytes of each text in a fault.
+/// The maximum length of each string in a fault.
 const TEXT_BYTES_MAX: usize = 512;
-/// The codes with which an API server refuses a valid request of an authorized client.
+/// The status codes with which an API server can reject a valid request from an authorized client.
 const ERROR_CODES: [u16; 4] = [429, 500, 503, 504];
 
 const WRITES: [&str; 5] = ["create", "update", "patch", "delete", "deletecollection"];
 const READS: [&str; 3] = ["get", "list", "watch"];
 const EVENTS: [&str; 3] = ["added", "modified", "deleted"];
 
-/// What a [`Fault`] does. The constructors of [`Fault`] describe each effect.
+/// The effect of a [`Fault`]. Each one is described at its constructor on [`Fault`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 #[non_exhaustive]
 pub enum Effect {
-    /// [`Fault::error`].
+    /// The request is rejected. See [`Fault::error`].
     Error,
-    /// [`Fault::error_after_write`].
+    /// The write succeeds, but the client gets an error. See [`Fault::error_after_write`].
     ErrorAfterWrite,
-    /// [`Fault::lost_answer`].
+    /// The write succeeds, but the connection breaks. See [`Fault::lost_answer`].
     LostAnswer,
-    /// [`Fault::conflict`].
+    /// Another client changes the object first. See [`Fault::conflict`].
     Conflict,
-    /// [`Fault::delay`].
+    /// The request is delayed. See [`Fault::delay`].
     Delay,
-    /// [`Fault::crash`].
+    /// The controller crashes after a write. See [`Fault::crash`].
     Crash,
-    /// [`Fault::lag`].
+    /// A watch delivers its events late. See [`Fault::lag`].
     Lag,
-    /// [`Fault::relist`].
+    /// A watch drops events and forces a new list. See [`Fault::relist`].
     Relist,
-    /// [`Fault::older_view`].
+    /// The client reconnects to a server with older state. See [`Fault::older_view`].
     OlderView,
 }
 
 impl Effect {
-    /// Whether the effect begins at an event of a watch, and not at a request.
+    /// Returns whether the effect is triggered by a watch event rather than by a request.
     pub(crate) fn is_of_watch(self) -> bool {
         matches!(self, Self::Lag | Self::Relist | Self::OlderView)
     }
 }
 
-/// An effect, and the requests or watch events that it selects. It happens once, at the first of
-/// them, unless [`Self::nth`] or [`Self::times`] says otherwise.
+/// An effect, together with the requests or watch events that it selects. By default it happens
+/// once, at the first match. [`Self::nth`] and [`Self::times`] change that.
 ///
 /// ```
 /// let fault = coracle::Fault::conflict().resource("deployments").name("web").nth(2);
@@ -72,11 +72,10 @@ pub struct Fault {
     /// The HTTP status code of an error.
     #[serde(skip_serializing_if = "Option::is_none")]
     code: Option<u16>,
-    /// How long a delay, or a fault of a watch, lasts.
+    /// How long a delay or a watch fault lasts.
     #[serde(skip_serializing_if = "Option::is_none")]
     seconds: Option<f64>,
-    /// In a search, a fault of a watch also ends when the cluster is quiet after this many further
-    /// steps.
+    /// In a search, a watch fault also ends once the cluster is quiet after this many more steps.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[doc(hidden)]
     pub steps: Option<u32>,
@@ -86,13 +85,13 @@ pub struct Fault {
     /// Selects user agents that begin with this.
     #[serde(skip_serializing_if = "Option::is_none")]
     user_agent: Option<String>,
-    /// Selects an RBAC verb or `write`; for a watch `added`, `modified` or `deleted`.
+    /// Selects an RBAC verb or `write`. For a watch, selects `added`, `modified` or `deleted`.
     #[serde(skip_serializing_if = "Option::is_none")]
     verb: Option<String>,
     /// Selects a resource by any name that kubectl accepts.
     #[serde(skip_serializing_if = "Option::is_none")]
     resource: Option<String>,
-    /// Selects the objects of a namespace.
+    /// Selects the objects in a namespace.
     #[serde(skip_serializing_if = "Option::is_none")]
     namespace: Option<String>,
     /// Selects the objects with this name.
@@ -101,19 +100,19 @@ pub struct Fault {
     /// The first selected request or event that gets the fault, counted from 1.
     #[serde(skip_serializing_if = "Option::is_none")]
     nth: Option<u64>,
-    /// How many in a row get the fault.
+    /// How many consecutive matches get the fault.
     #[serde(skip_serializing_if = "Option::is_none")]
     times: Option<u64>,
 }
 
-/// A request or an event of a watch, as faults select it.
+/// The attributes of a request or watch event that faults can select on.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Subject {
     pub user: String,
     pub user_agent: String,
-    /// A verb of RBAC, or the type of an event in lower case.
+    /// An RBAC verb, or an event type in lowercase.
     pub verb: &'static str,
-    /// Such as `deployments.apps/status`.
+    /// The resource, such as `deployments.apps/status`.
     pub resource: String,
     pub namespace: String,
     pub name: String,
@@ -131,7 +130,7 @@ impl Subject {
     }
 }
 
-/// `patch deployments/status web`, with the namespace unless that is `default`.
+/// Formats as `patch deployments/status web`, including the namespace unless it is `default`.
 impl fmt::Display for Subject {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} {}", self.verb, without_group(&self.resource))?;
@@ -143,7 +142,7 @@ impl fmt::Display for Subject {
     }
 }
 
-/// `deployments/status` for `deployments.apps/status`.
+/// Strips the API group, so that `deployments.apps/status` becomes `deployments/status`.
 pub fn without_group(resource: &str) -> String {
     let (resource, subresource) = resource.split_at(resource.find('/').unwrap_or(resource.len()));
     format!(
@@ -177,7 +176,7 @@ impl Fault {
         }
     }
 
-    /// The fault of a watch in a search.
+    /// Creates a watch fault for a search.
     #[doc(hidden)]
     pub fn for_steps(effect: Effect, steps: u32, at_most: Duration) -> Self {
         Self {
@@ -186,7 +185,7 @@ impl Fault {
         }
     }
 
-    /// The server refuses a request with 429, 500, 503 or 504, and does nothing.
+    /// The server rejects a request without acting on it. `code` must be 429, 500, 503 or 504.
     pub fn error(code: u16) -> Self {
         Self {
             code: Some(code),
@@ -194,48 +193,49 @@ impl Fault {
         }
     }
 
-    /// The server carries out a write, and then answers 500 with `etcdserver: request timed out`.
+    /// The server performs a write, and then responds with 500 and `etcdserver: request timed out`.
     pub fn error_after_write() -> Self {
         Self::new(Effect::ErrorAfterWrite)
     }
 
-    /// The server carries out a write, and then the connection breaks.
+    /// The server performs a write, and then the connection breaks.
     pub fn lost_answer() -> Self {
         Self::new(Effect::LostAnswer)
     }
 
-    /// Another client changes the object just before a write, which then gets 409. It selects only
-    /// writes that name a `resourceVersion`.
+    /// Another client changes the object just before a write, which then fails with 409. This
+    /// selects only writes that specify a `resourceVersion`.
     ///
     /// The other client adds an annotation and removes it again, so watches report the change.
     pub fn conflict() -> Self {
         Self::new(Effect::Conflict)
     }
 
-    /// The server begins a request only after this time, which is a day at most.
+    /// The server waits for `duration`, at most one day, before it starts on a request.
     pub fn delay(duration: Duration) -> Self {
         Self::lasting(Effect::Delay, duration)
     }
 
-    /// The controller ends after a write, before it reads the answer. A second later it starts
-    /// again without its memory.
+    /// The controller terminates after a write, before it reads the response. It restarts a second
+    /// later without its in-memory state.
     pub fn crash() -> Self {
         Self::new(Effect::Crash)
     }
 
-    /// A watch holds an event and all later ones for this time, and then delivers them in order.
+    /// A watch holds back an event and all later ones for `duration`, and then delivers them in
+    /// order.
     pub fn lag(duration: Duration) -> Self {
         Self::lasting(Effect::Lag, duration)
     }
 
-    /// A watch drops an event and all later ones for this time, and then ends with 410. The
-    /// client's new list shows only their result.
+    /// A watch drops an event and all later ones for `duration`, and then ends with 410. When the
+    /// client lists again, it sees only their combined result.
     pub fn relist(duration: Duration) -> Self {
         Self::lasting(Effect::Relist, duration)
     }
 
-    /// A watch ends with 410 this long after an event, and the client reaches a server that has
-    /// seen nothing since that event.
+    /// A watch ends with 410 `duration` after an event, and the client reconnects to a server that
+    /// has seen nothing since that event.
     ///
     /// As in Kubernetes, only a list with `resourceVersion=0` gets the older state. The server
     /// catches up three seconds later.
@@ -243,7 +243,7 @@ impl Fault {
         Self::lasting(Effect::OlderView, duration)
     }
 
-    /// Selects a verb of RBAC, or with `write` all that write. For a watch's fault it selects
+    /// Selects an RBAC verb, or all writing verbs with `write`. For a watch fault, it selects
     /// `added`, `modified` or `deleted` events.
     pub fn verb(self, verb: impl Into<String>) -> Self {
         Self {
@@ -252,7 +252,7 @@ impl Fault {
         }
     }
 
-    /// Selects a resource by any name that kubectl takes. As in RBAC, `pods` does not include
+    /// Selects a resource by any name that kubectl accepts. As in RBAC, `pods` does not include
     /// `pods/status`.
     pub fn resource(self, resource: impl Into<String>) -> Self {
         Self {
@@ -261,7 +261,7 @@ impl Fault {
         }
     }
 
-    /// Selects a namespace.
+    /// Selects the objects in this namespace.
     pub fn namespace(self, namespace: impl Into<String>) -> Self {
         Self {
             namespace: Some(namespace.into()),
@@ -277,7 +277,7 @@ impl Fault {
         }
     }
 
-    /// Begins at this one of the selected requests or events, counted from 1 since the injection.
+    /// Starts at the `nth` matching request or event, counting from 1 after the fault is injected.
     pub fn nth(self, nth: u64) -> Self {
         Self {
             nth: Some(nth),
@@ -285,7 +285,7 @@ impl Fault {
         }
     }
 
-    /// Happens at this many selected requests or events in a row.
+    /// Applies the fault to this many consecutive matching requests or events.
     pub fn times(self, times: u64) -> Self {
         Self {
             times: Some(times),
@@ -293,12 +293,12 @@ impl Fault {
         }
     }
 
-    /// What the fault does.
+    /// Returns the fault's effect.
     pub fn effect(&self) -> Effect {
         self.effect
     }
 
-    /// The fault as `/coracle/v1/faults` takes it.
+    /// Returns the fault in the JSON format that `/coracle/v1/faults` accepts.
     pub fn to_json(&self) -> String {
         serde_json::to_string(self).expect("a fault has only numbers and texts")
     }
@@ -311,7 +311,8 @@ impl Fault {
         Duration::try_from_secs_f64(self.seconds.unwrap_or_default()).unwrap_or_default()
     }
 
-    /// Refuses a fault that could never happen, and gives its resource the name that requests have.
+    /// Rejects a fault that could never trigger, and normalizes its resource to the name that
+    /// requests use.
     #[doc(hidden)]
     pub fn checked(mut self, registry: &Registry) -> Result<Self, String> {
         let effect = serde_json::json!(self.effect);
@@ -383,7 +384,7 @@ impl Fault {
         Ok(self)
     }
 
-    /// Whether a request or an event counts for this fault.
+    /// Returns whether a request or event matches this fault.
     #[doc(hidden)]
     pub fn selects(&self, subject: &Subject) -> bool {
         let fits = match self.effect {
@@ -406,7 +407,7 @@ impl Fault {
                 .is_none_or(|prefix| subject.user_agent.starts_with(prefix))
     }
 
-    /// Whether the fault happens at the `count`th subject that it selects.
+    /// Returns whether the fault triggers on its `count`th match.
     pub(crate) fn is_due(&self, count: u64) -> bool {
         count
             .checked_sub(self.nth.unwrap_or(1))

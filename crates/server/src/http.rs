@@ -1,7 +1,7 @@
-//! HTTP around the API server: requests become plain values, answers become responses, watches and
-//! tunnels become streams.
+//! The HTTP layer around the API server. It converts requests to plain values, results to HTTP
+//! responses, and watches and tunnels to streams.
 //!
-//! Nothing is decided here about Kubernetes' semantics: `coracle-apiserver` does that.
+//! Kubernetes semantics belong in `coracle-apiserver`, not here.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -54,7 +54,7 @@ pub use server::{Access, HttpServer};
 
 pub use upload::IMAGE_UPLOADS_MAX;
 
-/// Headers that the API server may read, beside those that have a field of their own.
+/// The headers that the API server may read, in addition to those with a field of their own.
 const PASSED_HEADERS: [&str; 4] = [
     "if-none-match",
     "impersonate-user",
@@ -66,7 +66,7 @@ const PASSED_HEADERS: [&str; 4] = [
 #[derive(Clone, Debug)]
 pub struct Trusted(pub UserInfo);
 
-/// Marks a request that a full member has authorized and passed on.
+/// Marks a request that a full member has authorized and forwarded.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PassedOn;
 
@@ -86,19 +86,21 @@ pub struct Outside {
     pub from: IpAddr,
 }
 
-/// Paths that the server answers under any load, because monitors rely on them.
+/// The paths that the server serves under any load, because monitoring relies on them.
 const ALWAYS_ANSWERED: [&str; 4] = ["/healthz", "/livez", "/readyz", "/version"];
 
-/// The paths that a worker serves to the user of its own machine, beside some routes of the table.
+/// The paths that a worker serves to its own machine's user, in addition to some routes in the
+/// route table.
 const ON_A_WORKER: [&str; 5] = ["/healthz", "/livez", "/readyz", "/version", "/metrics"];
 
-/// The router: one handler for everything, as paths are the API server's business.
+/// Builds the router. A single handler receives everything, because the API server does its own
+/// routing.
 pub fn router(server: Arc<HttpServer>) -> axum::Router {
     axum::Router::new()
         .fallback(move |request: http::Request<Body>| respond(Arc::clone(&server), request))
 }
 
-/// Answers one request.
+/// Serves one request.
 pub fn respond(
     server: Arc<HttpServer>,
     request: http::Request<Body>,
@@ -142,13 +144,15 @@ async fn handle(
     response.map(|body| Body::new(WakeOnEnd::new(Moving::new(body, movement))))
 }
 
-/// Ends a watch, a log or a tunnel with the credential or the dashboard session that opened it.
+/// Makes a watch, log stream or tunnel end when the credential or dashboard session that opened it
+/// does.
 fn end_with_credential(
     server: &HttpServer,
     parts: &Parts,
     response: Response<Body>,
 ) -> Response<Body> {
     let is_tunnel = response.status() == StatusCode::SWITCHING_PROTOCOLS;
+    // A body with a known size is a complete response, not a stream.
     if !is_tunnel && response.body().size_hint().exact().is_some() {
         return response;
     }
@@ -171,8 +175,8 @@ fn end_with_credential(
     }
 }
 
-/// The labels of a request in the metrics. A client can invent any number of methods, so unknown
-/// ones share a label.
+/// Returns a request's metric labels. A client can invent any number of methods, so unknown ones
+/// share a label.
 fn labels(registry: &Registry, parts: &Parts) -> RequestLabels {
     let Ok(method) = method(&parts.method) else {
         return RequestLabels {
@@ -198,6 +202,7 @@ async fn serve(
     if !is_served_by_workers && parts.extensions.get::<PassedOn>().is_none() {
         server.replica.check_is_full()?;
     }
+    // Public routes and the dashboard's static files need no authentication.
     if let Some(found) = found.filter(|found| found.rules().permission == Permission::Public) {
         let nobody = UserInfo::anonymous();
         let audited = Audited::begin(server, parts, audit_id, parts.uri.path(), &nobody).await;
@@ -208,13 +213,15 @@ async fn serve(
         return file;
     }
     let token = websocket::take_token(&mut parts.headers);
-    // A proxy before this server may have credentials of its own in the header, such as `Basic`:
-    // the token of a WebSocket counts beside them.
+    // A proxy in front of this server may put its own credentials, such as `Basic`, in the header.
+    // A WebSocket's token must still work in that case.
     let authorization = token.map(|token| {
         dashboard::bearer(parts)
             .map(str::to_owned)
             .or_else(|| token.map(|token| format!("Bearer {token}")))
     });
+    // Read this before authenticating. Otherwise the member could catch up in between, and a valid
+    // token would get 401.
     let is_current = server.replica.is_current();
     let session = dashboard::authenticate(
         server,
@@ -224,7 +231,7 @@ async fn serve(
     let user = session.unwrap_or_else(|| authenticate(server, parts, authorization));
     let user = match user {
         Ok(user) => user,
-        // A token's ServiceAccount is not in the view yet.
+        // The token's ServiceAccount may not be in the view yet.
         Err(_) if !is_current => {
             return Err(unavailable(
                 "this member has just started and has not caught up with the cluster; try again",
@@ -234,8 +241,10 @@ async fn serve(
     };
     let path = decode_path(parts.uri.path())?;
     let mut audited = Audited::begin(server, parts, audit_id, &path, &user).await;
-    // The path may have had escapes, so the lookup above may have missed its row.
+    // Look up the route again, because percent-escapes may have hidden it from the lookup above.
     let found = routes::find(parts, &path);
+    // Exempt routes that may revoke the caller's own credential, or they would cancel themselves
+    // before responding.
     let credential = parts
         .extensions
         .get::<Credential>()
@@ -243,8 +252,8 @@ async fn serve(
     let revocation = futures_util::future::OptionFuture::from(
         credential.map(|it| server.api.keyring.revocation(it)),
     );
-    // A request may wait for its body or for the read barrier, and its credential may end
-    // meanwhile.
+    // The credential may be revoked while the request is waiting for its body or for the read
+    // barrier.
     let answered = tokio::select! {
         biased;
         Some(revoked) = revocation => Err(revoked),
@@ -253,13 +262,14 @@ async fn serve(
     audited.ended(answered).await
 }
 
-/// The user of a request without a dashboard session. Afterwards the request's extensions have its
-/// [`Credential`], if it has one.
+/// Authenticates a request that has no dashboard session. Its [`Credential`], if any, ends up in
+/// the request's extensions.
 fn authenticate(
     server: &HttpServer,
     parts: &mut Parts,
     authorization: Result<Option<String>, Status>,
 ) -> Result<UserInfo, Status> {
+    // A connection can outlive the revocation of its credential, so check on every request.
     if let Some(credential) = parts.extensions.get() {
         server.api.keyring.trust().check(credential)?;
     }
@@ -282,7 +292,7 @@ fn authenticate(
     Ok(user)
 }
 
-/// Answers a joining machine, which has no user yet.
+/// Serves a public route, for a joining machine that has no user yet.
 async fn serve_public(
     server: &Arc<HttpServer>,
     parts: &Parts,
@@ -297,11 +307,11 @@ async fn serve_public(
     incoming.serve(found, body).await
 }
 
-/// The flow that a request counts for; `None` for a client in the process.
+/// Returns the flow that a request is charged to, or `None` for an in-process client.
 ///
 /// # Errors
 ///
-/// 429 on a connection of the reserve, unless the user is in `system:masters`.
+/// Fails with 429 on a connection from the reserve, unless the user is in `system:masters`.
 fn flow_of(server: &HttpServer, parts: &Parts, user: &UserInfo) -> Result<Option<Flow>, Status> {
     if let Some(reserved) = parts.extensions.get::<Arc<Reserved>>() {
         if !user.is_master() {
@@ -315,8 +325,8 @@ fn flow_of(server: &HttpServer, parts: &Parts, user: &UserInfo) -> Result<Option
         .map(|_| server.access.requests.flow(user)))
 }
 
-/// Waits for a request slot. The caller reads the body first, or a client that sends none would
-/// keep the slot.
+/// Waits for a request slot. The caller must read the body first, or a client that never sends it
+/// would hold the slot.
 async fn wait_for_turn(flow: Option<&Flow>) -> Result<Option<Turn>, Status> {
     match flow {
         Some(flow) => flow.turn().await.map(Some),
@@ -324,8 +334,8 @@ async fn wait_for_turn(flow: Option<&Flow>) -> Result<Option<Turn>, Status> {
     }
 }
 
-/// The answer of a health endpoint while a check fails that only the driver can make. Anonymous
-/// clients read the text, so it has no details.
+/// Returns the response of a health endpoint if a check that only the driver can perform is
+/// failing. Anonymous clients can read the message, so it gives no details.
 fn failed_check(server: &HttpServer, path: &str) -> Option<String> {
     let endpoint = path.trim_matches('/');
     let failed = match endpoint {
@@ -355,7 +365,7 @@ async fn answer(
     if let Some(failed) = failed_check(server, &path) {
         return Ok(body::plain(coracle_api::Response::text(500, failed)));
     }
-    // No limit applies to the paths of health and version, so the server reads no body there.
+    // The health and version paths are exempt from limits, so never read a body for them.
     let (flow, body) = if is_always_answered(&path) {
         drop(body);
         (None, Body::empty())
@@ -397,6 +407,8 @@ async fn answer(
         body: coracle_api::Body::Empty,
         user: user.clone(),
     };
+    // Authorize before reading the body, so that an unauthorized client cannot make the server
+    // buffer it.
     if flow.is_some()
         && !body.is_empty()
         && let Err(status) = check_head(server, &request).await
@@ -428,13 +440,14 @@ async fn answer(
         ),
     };
     let answer = match answer {
+        // The audit log needs the whole response, so the list cannot be streamed.
         Some(Answer::List(listing)) if audited.keeps_answers() => {
             Answer::Response(listing.into_response())
         }
         Some(answer) => answer,
         None => return Ok(faults::broken()),
     };
-    // The client sets the pace of the rest, so the request gives up its slot.
+    // From here on the client sets the pace, so release the request's slot.
     drop(turn);
     let permit = || flow.map(Flow::stream).transpose();
     match answer {
@@ -466,7 +479,7 @@ async fn answer(
                     .pass_on(member, &user, parts, passed_on, permit.clone())
                     .await?
             } else {
-                // The pod itself answers a proxied WebSocket upgrade.
+                // The pod itself responds to a proxied WebSocket upgrade.
                 let websocket =
                     if let TunnelSpec::Proxy { .. } | TunnelSpec::Aggregated { .. } = tunnel {
                         None
@@ -488,7 +501,7 @@ async fn answer(
     }
 }
 
-/// A user in the process, whose requests pass the router.
+/// Returns an in-process client that sends requests through the router as `user`.
 pub fn caller(server: &Arc<HttpServer>, user: UserInfo) -> Caller {
     let mut extensions = http::Extensions::new();
     extensions.insert(Trusted(user));
@@ -502,8 +515,8 @@ pub fn caller(server: &Arc<HttpServer>, user: UserInfo) -> Caller {
     }
 }
 
-/// Refuses an unauthorized request before reading its body. A refusal is judged again in a view
-/// that is up to date.
+/// Rejects an unauthorized request before its body is read. The local view may be stale, so a
+/// rejection is rechecked against an up-to-date one.
 async fn check_head(server: &HttpServer, request: &Request) -> Result<(), Status> {
     if check_request(&server.api.options, &server.replica.view(), request).is_ok() {
         return Ok(());
@@ -512,7 +525,7 @@ async fn check_head(server: &HttpServer, request: &Request) -> Result<(), Status
     check_request(&server.api.options, &server.replica.view(), request)
 }
 
-/// Whether a path is one of health or version.
+/// Returns whether a path is a health or version path.
 fn is_always_answered(path: &str) -> bool {
     let below = |root: &&str| {
         path.strip_prefix(*root)
@@ -541,7 +554,7 @@ fn header(headers: &HeaderMap, name: &str) -> Option<String> {
         .map(str::to_owned)
 }
 
-/// Several `Accept` lines count as one.
+/// Joins multiple `Accept` headers into one.
 fn accept(headers: &HeaderMap) -> Option<String> {
     let lines: Vec<&str> = headers
         .get_all(http::header::ACCEPT)
@@ -573,7 +586,7 @@ fn decode_path(path: &str) -> Result<String, Status> {
         .ok_or_else(|| Status::bad_request("the path is not percent-encoded UTF-8"))
 }
 
-/// The pairs of a query; a pair that cannot be decoded is left out, as Go's parser does.
+/// Parses a query string into pairs. Like Go's parser, it skips pairs that cannot be decoded.
 pub fn query(text: &str) -> Vec<(String, String)> {
     let decode = |text: &str| percent::decode_text(&text.replace('+', " "));
     text.split('&')

@@ -1,6 +1,6 @@
 //! A member's HTTP server: the Kubernetes API, Coracle's own routes and the dashboard.
 //!
-//! `coracle-apiserver` decides how to answer a Kubernetes request. This crate does the IO for it.
+//! `coracle-apiserver` decides how to respond to a Kubernetes request, and this crate does the I/O.
 //! Read the modules in this order:
 //!
 //! | module | holds |

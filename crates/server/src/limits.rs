@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
-/// A client gets at most half of [`Limits::body_bytes`], and a member sends a snapshot in bodies of
-/// 4 MiB.
+/// The minimum for [`Limits::body_bytes`]. A client gets at most half of it, and a member sends
+/// snapshots in bodies of 4 MiB.
 const BODY_BYTES_MIN: usize = 16 << 20;
 
-/// Bounds on the clients of each member. In-process clients are not counted.
+/// Limits on the clients of each member. In-process clients are exempt.
 ///
-/// A client is a user with all its connections. All ServiceAccounts of a namespace are one client,
-/// because its admin can create any number of them. The group `system:masters` and the members have
-/// a second set of these bounds, so no other client takes their room.
+/// A client is one user, across all of its connections. All ServiceAccounts in a namespace count as
+/// one client, because the namespace's admin can create any number of them. The `system:masters`
+/// group and the members get a second set of these limits, so other clients cannot crowd them out.
 ///
 /// ```
 /// # #[tokio::main]
@@ -24,32 +24,33 @@ const BODY_BYTES_MIN: usize = 16 << 20;
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Limits {
-    /// How many requests run at one time; further ones wait. Watches, logs and tunnels count only
-    /// until their answer begins.
+    /// The maximum number of concurrent requests. Further requests wait. Watches, logs and tunnels
+    /// count only until their response starts.
     pub requests: usize,
-    /// How many requests of one client run at one time. Keep it below `requests`, so that other
-    /// clients have room.
+    /// The maximum number of concurrent requests per client. Keep it below `requests` to leave room
+    /// for other clients.
     pub requests_per_client: usize,
-    /// How many more requests of one client wait. Beyond it the answer is 429 with `Retry-After`.
+    /// The maximum number of waiting requests per client. Further requests get 429 with
+    /// `Retry-After`.
     pub waiting_per_client: usize,
-    /// How long a request waits for its turn before the answer is 429.
+    /// How long a request may wait for its turn before it gets 429.
     pub wait: Duration,
-    /// How many requests one client may make in a second, on average over two. Beyond it the answer
-    /// is 429.
+    /// The maximum number of requests per second per client, averaged over two seconds. Further
+    /// requests get 429.
     pub rate_per_client: u32,
-    /// How many watches, logs and tunnels are open at one time.
+    /// The maximum number of open watches, logs and tunnels.
     pub streams: usize,
-    /// How many streams one client may have. A client also gets no new stream while it holds as
-    /// many as remain free.
+    /// The maximum number of streams per client. A client also cannot open a new stream while it
+    /// holds as many as remain free.
     pub streams_per_client: usize,
-    /// How many bytes the bodies of all requests in flight have, at least 16 MiB. A client may have
-    /// as many bytes as remain free. Beyond that the answer is 429.
+    /// The maximum total size of all request bodies in flight, in bytes. It must be at least 16
+    /// MiB. A client may hold only as many bytes as remain free, and gets 429 beyond that.
     pub body_bytes: usize,
-    /// How many connections are open at one time. With the feature `wasm`, a quarter of the
-    /// process's descriptors is the most. Further ones serve only `system:masters`, members and
-    /// health checks.
+    /// The maximum number of open connections. On Unix, it is also capped at a quarter of the
+    /// process's file descriptor limit. Further connections serve only `system:masters`, members
+    /// and health checks.
     pub connections: usize,
-    /// How many connections may come from one address.
+    /// The maximum number of connections from one address.
     pub connections_per_address: usize,
     /// How long a client may stop reading a response or sending a request before the server closes
     /// its connection.
@@ -57,7 +58,8 @@ pub struct Limits {
 }
 
 impl Default for Limits {
-    /// Far more than kubectl and controllers use, and within the capacity of a small machine.
+    /// Returns limits far above what kubectl and controllers use, but within the capacity of a
+    /// small machine.
     fn default() -> Self {
         Self {
             requests: 256,

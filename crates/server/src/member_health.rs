@@ -1,5 +1,5 @@
-//! The facts about members and this machine that no object holds. `coracle-why` puts them into
-//! words.
+//! Gathers facts about the members and this machine that are not stored in any object.
+//! `coracle-why` turns them into messages.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
@@ -17,32 +17,32 @@ use coracle_why::{Certificate, Machine, Member, Members, Role};
 use crate::api_server::ApiServer;
 use crate::http::HttpServer;
 
-/// The facts of a member's own start.
+/// Facts recorded when a member starts.
 #[derive(Debug)]
 pub struct Origin {
     pub id: MemberId,
     pub started: Timestamp,
     pub data_dir: Option<PathBuf>,
-    /// Set once the member listens.
+    /// The serving certificate, which is set once the member is listening.
     pub certificate: OnceLock<Arc<ServerCertificate>>,
 }
 
 impl ApiServer {
-    /// The members that are not removed.
+    /// Returns the members that have not been removed.
     pub fn member_records(&self) -> Vec<MemberRecord> {
         let mut records = MemberRecord::all(&self.replica.view());
         if records.is_empty()
             && let Some(network) = self.peers.network()
         {
-            // After a start the view is empty until a leader is there, and the list is wanted most
-            // while none is.
+            // After a start, the view is empty until there is a leader. That is when the list is
+            // needed most, so fall back to the roster.
             records = network.roster.records();
         }
         records.retain(|record| record.wants != Wants::Removed);
         records
     }
 
-    /// The label of the role of this member's node.
+    /// Returns the role label for this member's node.
     pub fn node_role(&self) -> &'static str {
         if self.replica.is_worker {
             WORKER_ROLE
@@ -53,13 +53,13 @@ impl ApiServer {
 }
 
 impl HttpServer {
-    /// The members, by the state of this member's connections.
+    /// Returns the members' health, judged only by the state of this member's connections.
     pub fn member_health(&self) -> Members {
         let own = self.origin.id;
         let (leader, voters) = self.replica.leader_and_voters();
         let mut records = self.api.member_records();
         if records.is_empty() {
-            // A cluster that cannot grow keeps no list.
+            // A cluster that cannot grow keeps no member list.
             let addresses = Some(self.api.options.advertise.clone())
                 .filter(|address| !address.is_empty())
                 .into_iter()
@@ -131,8 +131,8 @@ impl HttpServer {
         members
     }
 
-    /// The members, after a question to each. A member that has just fallen silent delays the
-    /// answer by two seconds.
+    /// Returns the members' health after probing each one. A member that has just gone silent
+    /// delays the result by two seconds.
     pub(crate) async fn probe_members(&self) -> Members {
         let Members { own, items, .. } = self.member_health();
         let asked = items.into_iter().map(|member| async move {
@@ -160,7 +160,7 @@ impl HttpServer {
         ))
     }
 
-    /// The disk and the certificates of this member.
+    /// Returns facts about this member's disk and certificates.
     pub(crate) fn machine_facts(&self) -> Machine {
         let Origin {
             started,
@@ -195,7 +195,7 @@ impl HttpServer {
     }
 }
 
-/// The free bytes and all bytes of the file system that a folder is on.
+/// Returns the free and total bytes of the file system that holds a directory.
 pub fn disk_space(folder: &Path) -> Option<(u64, u64)> {
     coracle_os::disk::space(folder)
         .ok()

@@ -35,7 +35,8 @@ use crate::http::request_body::RequestBody;
 use crate::http::{HttpServer, PassedOn, Trusted, body as http_body_of};
 use crate::workers;
 
-/// The body of a request for a connection, or for the addresses of a thousand members.
+/// The body size limit for a dial request, or for a query about the addresses of up to a thousand
+/// members.
 const QUESTION_BYTES_MAX: usize = 8 << 10;
 
 impl PeerHandler for HttpServer {
@@ -63,6 +64,7 @@ async fn answer(
     from: MemberId,
     mut request: Request<Body>,
 ) -> Answered {
+    // Check this before looking at the user header, which only a full member may be trusted with.
     if !network.roster.is_full(from) {
         return Box::pin(answer_worker(network, &server, from, request)).await;
     }
@@ -161,7 +163,7 @@ async fn answer(
     }
 }
 
-/// The only routes that a worker's certificate opens.
+/// Serves the only routes that a worker's certificate gives access to.
 async fn answer_worker(
     network: &Network,
     server: &Arc<HttpServer>,
@@ -196,7 +198,7 @@ async fn answer_worker(
 
 async fn whereabouts(network: &Network, request: Request<Body>) -> Answered {
     let asked: std::collections::BTreeSet<MemberId> = question(request).await?;
-    // The address of an unreachable member would mislead the asking peer.
+    // Leave out unreachable members, because their addresses would mislead the peer.
     let reached = asked.into_iter().filter(|member| network.reaches(*member));
     Ok(json(
         &reached
@@ -243,8 +245,8 @@ async fn dial(
     ))
 }
 
-/// A small body that a worker may send too. It takes nothing of the full members' budget for
-/// bodies.
+/// Reads a small JSON body, which may come from a worker. It is not charged to the full members'
+/// body budget.
 async fn question<T: serde::de::DeserializeOwned>(
     request: Request<Body>,
 ) -> Result<T, (StatusCode, String)> {
@@ -265,7 +267,7 @@ fn upgrade_of(request: &mut Request<Body>) -> Result<OnUpgrade, (StatusCode, Str
     upgrade.ok_or_else(|| bad(format!("the request must upgrade to {PASSAGE}")))
 }
 
-/// Turns a request's connection into a [`tunnel`] to a stream.
+/// Upgrades a request's connection to a [`tunnel`] that carries `stream`.
 fn switch(upgrade: OnUpgrade, stream: ByteStream) -> Response<Body> {
     coracle_network::task::spawn(async move {
         if let Ok(upgraded) = upgrade.await

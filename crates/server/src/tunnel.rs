@@ -1,4 +1,5 @@
-//! Byte streams between a client and a pod: logs, commands, port-forwards, and requests passed on.
+//! Byte streams between a client and a pod: logs, exec sessions, port forwarding, and proxied
+//! requests.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,12 +27,12 @@ use serde_json::Value;
 use crate::http::fair::StreamPermit;
 use crate::http::{HttpServer, Outside};
 
-/// The WebSocket subprotocols of a log: bytes, or text for browsers. A client that names nothing
-/// gets bytes.
+/// The WebSocket subprotocols for logs: binary, or base64 text for browsers. A client that names
+/// neither gets binary.
 const LOG_PROTOCOLS: [&str; 2] = ["binary.k8s.io", BASE64_LOG];
 const BASE64_LOG: &str = "base64.binary.k8s.io";
 
-/// Connects a client to its tunnel. The body belongs to a proxied request.
+/// Connects a client to its tunnel. `body` is used only for proxied requests.
 pub(crate) async fn respond(
     server: &Arc<HttpServer>,
     tunnel: TunnelSpec,
@@ -161,7 +162,7 @@ pub(crate) async fn respond(
     }
 }
 
-/// A page of the metrics of a node of this process.
+/// Serves a metrics page for a node in this process.
 pub(crate) fn node_metrics(
     server: &HttpServer,
     node: &str,
@@ -185,8 +186,8 @@ pub(crate) fn node_metrics(
     Ok(crate::http::body::respond(page, parts))
 }
 
-/// The remote member that must serve a tunnel, if any. A proxied request needs none, because the
-/// Dialer reaches a pod from every member.
+/// Returns the remote member that must serve a tunnel, if any. A proxied request is always served
+/// locally, because the Dialer can reach a pod from every member.
 pub(crate) fn elsewhere(
     server: &HttpServer,
     tunnel: &TunnelSpec,
@@ -200,7 +201,7 @@ pub(crate) fn elsewhere(
     }
 }
 
-/// The log of a container as text, chunk by chunk.
+/// Streams a container's log as text.
 fn log(
     server: &Arc<HttpServer>,
     node: &str,
@@ -215,7 +216,8 @@ fn log(
     } = options;
     let mut query = LogQuery::new(uid, container, options).map_err(Status::bad_request)?;
     if query.instance == Instance::Previous && is_waiting(server, namespace, name, container) {
-        // Between two runs the newest instance is the one before the next.
+        // While a container is waiting to restart, its "previous" log is that of the instance that
+        // terminated last.
         query.instance = Instance::Ended(1);
     }
     let Some(reader) = LogStore::read(&server.logs, query.clone(), server.replica.now()) else {
@@ -242,8 +244,8 @@ fn log(
         move |(mut reader, shutdown)| async move {
             let piece = tokio::select! {
                 piece = reader.next() => piece?,
-                // Any other log ends by itself, and its client would take an early end for the
-                // whole log.
+                // Cut off only followed logs. Any other log ends by itself, and its client would
+                // mistake a truncated one for the whole log.
                 () = shutdown.cancelled(), if follow => return None,
             };
             Some((Ok::<_, std::convert::Infallible>(piece), (reader, shutdown)))
@@ -252,7 +254,7 @@ fn log(
     Ok(Body::from_stream(pieces))
 }
 
-/// A log over a WebSocket. The first message is empty: there is a log.
+/// Sends a log over a WebSocket. The first message is empty, and signals that the log exists.
 fn in_messages(
     websocket: WebSocketUpgrade,
     log: Body,
@@ -280,7 +282,7 @@ fn text(body: Body) -> Response<Body> {
     response
 }
 
-/// Whether a container waits to be started again.
+/// Returns whether a container is waiting to be restarted.
 fn is_waiting(server: &HttpServer, namespace: &str, name: &str, container: &str) -> bool {
     let view = server.replica.view();
     let Some(pod) = view.object(&ObjectKey::new(PODS, namespace, name)) else {

@@ -1,4 +1,4 @@
-//! A full member's answers to a worker. The worker is untrusted, so each answer begins with a check
+//! How a full member serves a worker. Workers are not trusted, so every request is first checked
 //! against the current state.
 
 use std::sync::Arc;
@@ -27,14 +27,15 @@ use tokio_util::sync::CancellationToken;
 use crate::http::request_body::RequestBody;
 use crate::http::{HttpServer, Trusted};
 
-/// The largest list of a worker's interfaces.
+/// The maximum size of a worker's list of interfaces.
 const INTERFACES_BYTES_MAX: usize = 16 << 10;
-/// A stream rests this many times as long as its last selection took, within these bounds.
+/// After each batch, a stream pauses for this multiple of the time that selecting the batch took,
+/// clamped to `REST`.
 const REST_FACTOR: u32 = 10;
 const REST: (Duration, Duration) = (Duration::from_millis(5), Duration::from_secs(1));
 
-/// Answers a worker's request. `replace_feed` ends the worker's earlier stream, and returns the end
-/// of the new one.
+/// Serves a worker's request. `replace_feed` cancels the worker's previous stream, and returns the
+/// cancellation token for the new one.
 pub(super) async fn answer(
     server: &Arc<HttpServer>,
     (id, node): (MemberId, &str),
@@ -55,6 +56,7 @@ pub(super) async fn answer(
         )
         .await?;
     let turn = flow.turn().await?;
+    // Authorize against an up-to-date view, so that a worker that was just removed is rejected.
     server.replica.read().await?;
     let view = server.replica.view();
     let record = worker::record_of(&view, id).ok_or_else(refused)?;
@@ -66,6 +68,7 @@ pub(super) async fn answer(
     let holder = &wanted.node;
     let name = &wanted.name;
     let checksum = wanted.checksum.as_deref().unwrap_or_default();
+    // A worker may fetch only the images that it needs and the volumes that are moving to it.
     let image = canonical_image_name(name)
         .ok()
         .filter(|image| worker::needs_image(&view, node, image));
@@ -82,12 +85,15 @@ pub(super) async fn answer(
         }
         (&Method::POST, CALL, ..) => {
             let asked = decode(&asked)?;
-            // A write of keys may wait for its account's rate, so it holds no request slot.
+            // A key-value write may wait for its account's rate limit, so it must not hold a
+            // request slot.
             let _turn = Some(turn).filter(|_| !matches!(asked, Call::KeyValue(..)));
             let answer = call(server, record, asked)
                 .await
                 .map(Bytes::from)
                 .map_err(|status| status.to_json().into());
+            // The worker waits for its own view to reach this revision, so it can read its own
+            // write.
             let reply: Reply = (server.replica.view().revision(), answer);
             return Ok(wire::encode(&reply).into());
         }
@@ -114,7 +120,7 @@ pub(super) async fn answer(
     transfer.map_err(Status::bad_request)
 }
 
-/// The answer to everything that a worker does not need.
+/// The error for any request that a worker does not need to make.
 pub(super) fn refused() -> Status {
     Status::failure(
         403,
@@ -179,7 +185,8 @@ async fn call(
     Ok(Vec::new())
 }
 
-/// Takes a permitted write through the router, so that the audit log and the metrics have it.
+/// Checks a worker's write and sends it through the router, so that it appears in the audit log and
+/// the metrics.
 async fn request(
     server: &Arc<HttpServer>,
     node: &str,
@@ -232,10 +239,11 @@ async fn request(
     ))
 }
 
-/// The stream of a worker's objects. It begins behind a read barrier, so a worker's view never goes
-/// back.
+/// Streams a worker's objects. The stream starts after a read barrier, so a worker's view never
+/// moves backward.
 fn feed(server: Arc<HttpServer>, id: MemberId, feed: Feed, replaced: CancellationToken) -> Body {
     let mut views = server.replica.views.clone();
+    // Send the first batch without waiting for a change.
     views.mark_changed();
     let start = (server, feed, views, Instant::now(), Instant::now());
     let batches = stream::unfold(
@@ -246,12 +254,15 @@ fn feed(server: Arc<HttpServer>, id: MemberId, feed: Feed, replaced: Cancellatio
                 .await
                 .unwrap_or(Ok(()))
                 .ok()?;
+            // Periodically confirm that this member still reaches a majority. If it does not, the
+            // stream ends and the worker can switch to another member.
             if confirmed.elapsed() >= CONFIRM_EVERY {
                 server.replica.read().await.ok()?;
                 confirmed = Instant::now();
             }
             let view = views.borrow_and_update().clone();
             let options = Arc::clone(&server.api.options);
+            // End the stream once the worker has been removed.
             worker::record_of(&view, id)?;
             let (leader, voters) = server.replica.leader_and_voters();
             let key_generation = server.api.keyring.trust().key_generation;

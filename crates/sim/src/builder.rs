@@ -1,4 +1,4 @@
-//! The builder of a simulated cluster: its sizes and its seed.
+//! The builder for a simulated cluster, which sets its size and its seed.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use crate::node_config::node_config;
 use crate::world::{Settings, World};
 use crate::{Mutation, Script, TestCluster, disk, trace};
 
-/// A cluster to be set up.
+/// Configures a simulated cluster.
 #[derive(Clone, Debug)]
 #[must_use]
 pub struct Builder {
@@ -27,7 +27,7 @@ pub struct Builder {
 }
 
 impl Builder {
-    /// A cluster of this many members with the settings of production.
+    /// Starts with this many members and production settings.
     #[track_caller]
     pub(crate) fn new(members: usize) -> Self {
         assert!(members > 0, "a cluster has members");
@@ -51,46 +51,46 @@ impl Builder {
         }
     }
 
-    /// Adds nodes of four cores, `node-1` and on: their pods follow the scripts.
+    /// Adds four-core nodes named `node-1`, `node-2` and so on. Their pods follow the scripts.
     pub fn nodes(mut self, nodes: usize) -> Self {
         self.nodes = nodes;
         self
     }
 
-    /// Adds large fake nodes, `fake-0` and on. The leader runs them, as in production, so they
-    /// follow no scripts and have no faults of their own.
+    /// Adds large fake nodes named `fake-0`, `fake-1` and so on. The leader runs them, as in
+    /// production, so they follow no scripts and have no faults of their own.
     pub fn fake_nodes(mut self, nodes: usize) -> Self {
         self.fake_nodes = nodes;
         self
     }
 
-    /// Gives each member a node in its own process, `member-1` and on, with volumes and an image
-    /// store. A taint keeps all pods away but those of [`TestCluster::writer`].
+    /// Gives each member an in-process node (`member-1` and so on) with volumes and an image store.
+    /// A taint keeps away all pods except those of [`TestCluster::writer`].
     pub fn member_nodes(mut self) -> Self {
         self.has_member_nodes = true;
         self
     }
 
-    /// The seed of all draws: equal seeds give equal runs.
+    /// Sets the random seed. Equal seeds give identical runs.
     pub fn seed(mut self, seed: u64) -> Self {
         self.settings.seed = seed;
         self
     }
 
-    /// How containers of an image behave; without a script they run, are ready at once, and end
-    /// when asked.
+    /// Scripts the containers of an image. Without a script, they are ready immediately and run
+    /// until they are stopped.
     pub fn script(mut self, image: &str, script: Script) -> Self {
         self.scripts.push((image.to_owned(), script));
         self
     }
 
-    /// A snapshot is made whenever the log has grown by this many bytes.
+    /// Takes a snapshot whenever the log has grown by this many bytes.
     pub fn snapshot_after(mut self, bytes: usize) -> Self {
         self.settings.snapshot_after = bytes;
         self
     }
 
-    /// This many entries stay in the log behind a snapshot.
+    /// Keeps this many entries in the log after a snapshot.
     pub fn tail(mut self, entries: u64) -> Self {
         self.settings.tail = entries;
         self
@@ -102,11 +102,11 @@ impl Builder {
         self
     }
 
-    /// The shortest and longest write of a member's disk.
+    /// Sets the minimum and maximum write latency of a member's disk.
     ///
     /// # Panics
     ///
-    /// When the shortest is longer.
+    /// Panics if `least` exceeds `most`.
     #[track_caller]
     pub fn disk(mut self, least: Duration, most: Duration) -> Self {
         assert!(least <= most, "{least:?} is longer than {most:?}");
@@ -126,13 +126,13 @@ impl Builder {
         self
     }
 
-    /// The command that shows a failure again, where it is not a test by itself.
+    /// Sets the command that reproduces a failure, for runs that are not tests of their own.
     pub fn replay(mut self, command: String) -> Self {
         self.replay = Some(command);
         self
     }
 
-    /// The cluster, with its nodes Ready.
+    /// Builds the cluster and runs it until its nodes are Ready.
     #[track_caller]
     pub fn build(self) -> TestCluster {
         let mut cluster = TestCluster::of(World::new(self.settings), self.replay);
@@ -164,6 +164,7 @@ impl Builder {
             cluster.add_member_nodes();
         }
         cluster.run_until_idle();
+        // The setup requests are not part of the test's history.
         cluster.world.history = History::default();
         cluster
     }

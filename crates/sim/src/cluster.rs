@@ -1,4 +1,4 @@
-//! A cluster in a test: its commands, and the ways to advance its time.
+//! A simulated cluster for tests, with methods to make requests, inject faults and advance time.
 
 use std::fmt;
 use std::time::Duration;
@@ -14,14 +14,14 @@ use crate::history::{Access, History, Outcome, Ticket};
 use crate::world::{Flow, Origin, World};
 use crate::{Builder, Class, Script, manifest, render};
 
-/// How often [`TestCluster::apply`] repeats a request that got no answer, or that a member without
-/// a majority refused.
+/// How often [`TestCluster::apply`] retries a request that got no response, or that a member
+/// without a majority rejected.
 const APPLY_RETRIES: usize = 5;
-/// Events after which a run that was to end is not going to.
+/// The number of events after which a run is considered stuck.
 const STEPS_MAX: u64 = 20_000_000;
 /// The longest that [`TestCluster::run_until`] lets time pass.
 const RUN_MAX: Duration = Duration::from_hours(24);
-/// How long nothing is written before a cluster counts as being at rest: longer than the waits
+/// How long there must be no writes before a cluster counts as at rest. This exceeds the backoff
 /// after conflicts.
 const QUIET: Duration = Duration::from_secs(5);
 /// How long a client waits for an answer.
@@ -32,9 +32,9 @@ const CONVERGE_MAX: Duration = Duration::from_hours(2);
 /// The effect of a deletion on dependents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Propagation {
-    /// The dependents go afterwards.
+    /// The dependents are deleted afterward.
     Background,
-    /// The dependents go first.
+    /// The dependents are deleted first.
     Foreground,
     /// The dependents stay, without an owner.
     Orphan,
@@ -62,11 +62,11 @@ impl TestCluster {
         Self { world, replay }
     }
 
-    /// A cluster of this many members, all of them voters.
+    /// Starts building a cluster with this many members, all of them voters.
     ///
     /// # Panics
     ///
-    /// Without any.
+    /// Panics if `members` is zero.
     #[track_caller]
     pub fn members(members: usize) -> Builder {
         Builder::new(members)
@@ -122,7 +122,7 @@ impl TestCluster {
         }
     }
 
-    /// Goes on event by event until something holds.
+    /// Runs event by event until a condition holds.
     ///
     /// # Panics
     ///
@@ -132,7 +132,7 @@ impl TestCluster {
         self.run_until_within(RUN_MAX, reached);
     }
 
-    /// The same within a time.
+    /// Like [`Self::run_until`], with a time limit.
     ///
     /// # Panics
     ///
@@ -182,25 +182,25 @@ impl TestCluster {
         self.world.now.mono.saturating_since(Instant::ZERO)
     }
 
-    /// How many events have happened.
+    /// The number of events so far.
     pub fn steps(&self) -> u64 {
         self.world.steps
     }
 
-    /// The digest of everything that has happened: equal for equal seeds.
+    /// Returns a digest of all events so far, which is the same for equal seeds.
     pub fn trace_digest(&self) -> String {
         self.world.trace.digest()
     }
 
     // Requests.
 
-    /// Applies YAML as `kubectl apply --server-side` does, or lines such as
+    /// Applies YAML like `kubectl apply --server-side`, or lines such as
     /// `deployment/web replicas=3 image=x`. A line changes only the named fields of an existing
-    /// object. Waits only until the names of a CustomResourceDefinition are accepted or refused.
+    /// object. The only thing it waits for is that a CRD's names are accepted or rejected.
     ///
     /// # Panics
     ///
-    /// When the text cannot be read, or the API server refuses.
+    /// Panics if the text cannot be parsed, or the API server rejects it.
     #[track_caller]
     pub fn apply(&mut self, text: &str) {
         for object in manifest::objects(text) {
@@ -208,8 +208,8 @@ impl TestCluster {
             let method = request.method;
             let path = request.path.clone();
             let mut response = self.answer(request.clone());
-            // A member notices a moment late that its majority is back, and an election can lose a
-            // write. So a user tries again.
+            // A member takes a moment to notice that its majority is back, and an election can lose
+            // a write. Retry, as a user would.
             let lacks_majority = |response: &Response| {
                 response
                     .failure()
@@ -238,7 +238,7 @@ impl TestCluster {
         }
     }
 
-    /// The same through a member, without waiting: whether it is answered or refused is in
+    /// Like [`Self::apply`], but through a given member and without waiting. The outcomes appear in
     /// [`Self::history`].
     #[track_caller]
     pub fn apply_via(&mut self, member: MemberId, lines: &str) -> Vec<Ticket> {
@@ -261,18 +261,18 @@ impl TestCluster {
         self.submit_to(m, deletion(self.view(), object, propagation), None)
     }
 
-    /// Makes a request, and runs until it is answered. Without a user it is the administrator's.
+    /// Makes a request and runs until it gets a response. The user defaults to the administrator.
     ///
     /// # Panics
     ///
-    /// When the member crashes meanwhile: [`Self::submit`] is for that.
+    /// Panics if the member crashes in the meantime. Use [`Self::submit`] for such tests.
     #[track_caller]
     pub fn request(&mut self, request: Request) -> Response {
         self.answer(request)
             .expect("the member crashed before it answered")
     }
 
-    /// `None`: the request's outcome is unknown.
+    /// Makes a request and waits. Returns `None` if its outcome is unknown.
     #[track_caller]
     fn answer(&mut self, request: Request) -> Option<Response> {
         let ticket = self.submit(request);
@@ -289,13 +289,13 @@ impl TestCluster {
         self.submit_to(0, request, None)
     }
 
-    /// The same through a member.
+    /// Like [`Self::submit`], through a given member.
     pub fn submit_via(&mut self, member: MemberId, request: Request) -> Ticket {
         let member = self.world.index_of(member);
         self.submit_to(member, request, None)
     }
 
-    /// The same to a member, about a register.
+    /// Submits a request to a member, optionally recording it as an access to a register.
     pub(crate) fn submit_to(
         &mut self,
         member: usize,
@@ -323,7 +323,7 @@ impl TestCluster {
     ///
     /// # Panics
     ///
-    /// When the API server refuses.
+    /// Panics if the API server rejects the request.
     #[track_caller]
     pub fn delete(&mut self, object: &str, propagation: Propagation) {
         let response = self.request(deletion(self.view(), object, propagation));
@@ -332,8 +332,8 @@ impl TestCluster {
         }
     }
 
-    /// A client follows a resource from now on, in one namespace or in all. It lists, then runs
-    /// watches one after the other, each through any member. It must hear of every change once.
+    /// Starts a client that follows a resource, in one namespace or in all. It lists, and then runs
+    /// one watch after another, each through any member. It must see every change exactly once.
     #[track_caller]
     pub fn follow(&mut self, resource: &str, namespace: Option<&str>) {
         let resource = manifest::resource(self.view(), resource);
@@ -402,31 +402,31 @@ impl TestCluster {
 
     // Faults.
 
-    /// Kills the first member's process: unsynced writes may be lost, requests under way have no
-    /// known outcome.
+    /// Kills the first member's process. Unsynced writes may be lost, and requests in flight have
+    /// an unknown outcome.
     pub fn crash_member(&mut self) {
         self.world.crash_member(0);
     }
 
-    /// Restarts it from its disk.
+    /// Restarts the first member from its disk.
     pub fn restart_member(&mut self) {
         self.world.start_member(0);
     }
 
-    /// The node loses its power: agent, containers, and unsynced writes.
+    /// Cuts a node's power, which loses its agent, its containers and its unsynced writes.
     #[track_caller]
     pub fn kill_node(&mut self, node: &str) {
         self.world.totals.add(Class::NodeFaults, 1);
         self.world.kill_node(node);
     }
 
-    /// Starts a killed node again: its containers are gone, its checkpoint is there.
+    /// Restarts a killed node. Its containers are gone, but its checkpoint remains.
     #[track_caller]
     pub fn restart_node(&mut self, node: &str) {
         self.world.start_agent(node);
     }
 
-    /// The agent alone is started again while its containers go on.
+    /// Restarts only the agent, while its containers keep running.
     #[track_caller]
     pub fn restart_agent(&mut self, node: &str) {
         self.world.totals.add(Class::NodeFaults, 1);
@@ -434,7 +434,7 @@ impl TestCluster {
         self.world.start_agent(node);
     }
 
-    /// The node and the API server do not hear each other any more; the node goes on.
+    /// Partitions a node from the API server. The node keeps running.
     #[track_caller]
     pub fn cut_node(&mut self, node: &str) {
         self.world.totals.add(Class::NodeFaults, 1);
@@ -468,7 +468,7 @@ impl TestCluster {
         fake.unwrap_or_else(|| self.world.node_mut(node).running())
     }
 
-    /// A line for each container that runs anywhere: its node, its pod's name and uid, its
+    /// Returns one line per running container, with its node, its pod's name and UID, and its
     /// instance.
     pub fn show_containers(&self) -> String {
         self.world
@@ -477,28 +477,27 @@ impl TestCluster {
             .fold(String::new(), |text, line| text + &line + "\n")
     }
 
-    /// Says how containers of an image behave from now on.
+    /// Sets how containers of an image behave from now on.
     pub fn script(&mut self, image: &str, script: Script) {
         self.world.script(image, script);
     }
 
-    /// Says how the webhook of this name answers from now on. A webhook without a script cannot be
-    /// reached.
+    /// Sets how the named webhook responds from now on. A webhook without a script is unreachable.
     pub fn webhook(&mut self, name: &str, script: crate::WebhookScript) {
         self.world.webhooks.insert(name.to_owned(), script);
     }
 
-    /// A generator for the faults and the load of a test, drawn from the seed and apart from the
-    /// world's own.
+    /// Returns a generator for a test's faults and load. It derives from the seed, but is
+    /// independent of the simulator's own.
     pub fn rng(&self) -> Rng {
         Rng::seeded(self.world.seed() ^ 0x5eed_0f7e_5700)
     }
 
-    // Compares the answer to a question with the expected text.
+    // Snapshot checks.
 
-    /// Compares a text about the cluster: `pod/web timeline` (starts and ends of its containers),
-    /// `pod/web states` (its status whenever it changed), `pod/web events`,
-    /// `deployment/web conditions`, `deployment/web pods`, or `pods`.
+    /// Compares a report about the cluster with the expected text. The question is one of
+    /// `pod/web timeline` (container starts and exits), `pod/web states` (every change of its
+    /// status), `pod/web events`, `deployment/web conditions`, `deployment/web pods`, or `pods`.
     #[track_caller]
     pub fn check(&self, question: &str, expected: Expect) {
         expected.assert_eq(&self.show(question));

@@ -1,5 +1,5 @@
-//! What a member's data directory holds beside the log: the directories of volumes, and the store
-//! of images.
+//! The contents of a member's data directory besides the log: volume directories and the image
+//! store.
 //!
 //! Contents are lists of records. Every record is a number that no other write has used.
 
@@ -19,11 +19,11 @@ pub(crate) type DataDirectories = BTreeMap<String, DataDirectory>;
 /// The files of one member.
 #[derive(Debug, Default)]
 pub(crate) struct DataDirectory {
-    /// By absolute path.
+    /// The volume directories by absolute path.
     pub(crate) volumes: BTreeMap<PathBuf, Directory>,
-    /// The files on their way into a volume, by the volume's name.
+    /// The staged files by volume name.
     pub(crate) staging: BTreeMap<String, Vec<u64>>,
-    /// By canonical name.
+    /// The images by canonical name.
     pub(crate) images: BTreeMap<String, StoredImage>,
     /// The disk was destroyed once, so the invariants expect nothing of it.
     pub(crate) is_lost: bool,
@@ -59,8 +59,8 @@ impl DataDirectory {
         Self::root(node).join(VOLUMES).join(volume)
     }
 
-    /// Loses everything that was not synced, and returns the lost records of volumes. The staged
-    /// files go too, because a starting member removes them.
+    /// Discards everything that was not synced, and returns the lost volume records. Staged files
+    /// are discarded too, because a starting member removes them.
     pub(crate) fn lose_power(&mut self) -> Vec<u64> {
         self.staging.clear();
         self.images.retain(|_, image| image.is_synced);

@@ -1,4 +1,4 @@
-//! A disk that takes its time, and loses unsynced writes when the power goes.
+//! A simulated disk with latency, which loses unsynced writes on a power failure.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -10,30 +10,30 @@ use coracle_store::{Store, StoreOptions};
 
 use crate::Mutation;
 
-/// The shortest and longest write: a good solid state disk's, and a bad one's.
+/// The range of write latencies, from a good SSD's to a bad one's.
 pub(crate) const LATENCY: (Duration, Duration) =
     (Duration::from_micros(100), Duration::from_millis(4));
 
-/// How many batches a disk that lies keeps in its memory.
+/// How many batches a disk that fakes fsync keeps in its cache.
 const CACHED_MAX: usize = 12;
 
 /// One member's log and snapshots.
 pub(crate) struct Disk {
-    /// The shortest and longest write.
+    /// The minimum and maximum write latency.
     latency: (Duration, Duration),
-    /// How many times as long it takes, and until when.
+    /// The current slowdown factor, and when it expires.
     slow: (u32, Instant),
     mutation: Option<Mutation>,
-    /// The batches that a lying disk has not really written.
+    /// The batches that a disk that fakes fsync has acknowledged but not written.
     cached: VecDeque<WalBatch>,
-    /// The term before the one that the log has.
+    /// The term before the log's current one.
     earlier_term: u64,
     log: Option<Restored>,
     /// The snapshots that are complete, by index.
     snapshots: Vec<(u64, Vec<u8>)>,
     /// The batches that are not durable yet, in order.
     pending: VecDeque<(PersistId, WalBatch)>,
-    /// When the last of them is.
+    /// When the last pending batch becomes durable.
     busy_until: Instant,
 }
 
@@ -62,7 +62,7 @@ impl fmt::Debug for Disk {
 }
 
 impl Disk {
-    /// An empty disk whose writes take between these.
+    /// Creates an empty disk with this range of write latencies.
     pub(crate) fn new(latency: (Duration, Duration), mutation: Option<Mutation>) -> Self {
         Self {
             latency,
@@ -82,13 +82,14 @@ impl Disk {
         self.slow = (factor, until);
     }
 
-    /// How long a write takes this time.
+    /// Draws the latency of one write.
     pub(crate) fn latency(&self, now: Instant, rng: &mut Rng) -> Duration {
         let (factor, until) = self.slow;
         latency(self.latency, rng) * if now < until { factor } else { 1 }
     }
 
-    /// Takes a batch; returns when it is durable. Batches become durable in order.
+    /// Queues a batch and returns the time at which it becomes durable. Batches become durable in
+    /// order.
     pub(crate) fn write(
         &mut self,
         id: PersistId,
@@ -101,7 +102,7 @@ impl Disk {
         self.busy_until
     }
 
-    /// Everything up to this batch is durable now.
+    /// Makes everything up to this batch durable.
     pub(crate) fn written(&mut self, id: PersistId) {
         while let Some((_, batch)) = self.pending.pop_front_if(|(pending, _)| *pending <= id) {
             self.cached.push_back(batch);
@@ -118,8 +119,8 @@ impl Disk {
         }
     }
 
-    /// Keeps a snapshot; the log still says which one counts. As on a real disk, that one and all
-    /// later ones stay.
+    /// Stores a snapshot. The log still decides which one is current. As on a real disk, that one
+    /// and all later ones are kept.
     pub(crate) fn keep_snapshot(&mut self, index: u64, bytes: Vec<u8>) {
         let named = self.log.as_ref().map_or(0, |log| log.snapshot.mark.index);
         self.snapshots.retain(|(kept, _)| *kept != index);
@@ -133,7 +134,7 @@ impl Disk {
         });
     }
 
-    /// Whether something is handed over and not durable yet.
+    /// Whether any batch is not durable yet.
     pub(crate) fn is_writing(&self) -> bool {
         !self.pending.is_empty()
     }
@@ -146,9 +147,9 @@ impl Disk {
             .map(|(_, bytes)| bytes.clone())
     }
 
-    /// Cuts the power. Some prefix of the pending batches is written. The batch that was being
-    /// written then is torn, and a log takes it for not there; those behind it are lost. Returns
-    /// how many are gone, the torn one among them.
+    /// Cuts the power. A random prefix of the pending batches survives. The batch being written is
+    /// torn and counts as absent, and all later ones are lost. Returns the number of lost batches,
+    /// including the torn one.
     pub(crate) fn crash(&mut self, rng: &mut Rng) -> u64 {
         if !self.cached.is_empty() {
             self.pending.clear();
@@ -184,7 +185,7 @@ impl Disk {
         Some((store, log))
     }
 
-    /// The log is replaced: it begins behind a state that comes from elsewhere.
+    /// Replaces the log with one that starts after an externally provided snapshot.
     pub(crate) fn replace(&mut self, log: Restored, state: Vec<u8>) {
         self.pending.clear();
         self.cached.clear();
@@ -214,7 +215,7 @@ impl Disk {
     }
 }
 
-/// A time between these.
+/// Draws a random duration in this range.
 pub(crate) fn latency((least, most): (Duration, Duration), rng: &mut Rng) -> Duration {
     least + Duration::from_micros(rng.below(most.saturating_sub(least).as_micros() as u64))
 }

@@ -1,4 +1,5 @@
-//! The test's requests and their answers: the base of every statement about acknowledged writes.
+//! Records a test's requests and their responses. Every claim about acknowledged writes is based on
+//! this history.
 
 use std::collections::BTreeMap;
 
@@ -8,39 +9,35 @@ use serde_json::Value;
 
 use crate::linearizability::{Action, Operation, is_linearizable};
 
-/// Which of the history's requests.
+/// Identifies a request in the history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Ticket(pub(crate) u64);
 
 /// The outcome of a request.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Outcome {
-    /// It is on its way.
+    /// The request is in flight.
     Pending,
-    /// It was answered with a success: its write must never be lost.
+    /// The request succeeded, so its write must never be lost.
     Acknowledged(Response),
-    /// It was answered with a failure: it wrote nothing.
+    /// The request failed and wrote nothing.
     Refused(Status),
-    /// The member was gone before it answered: it may have written or not.
+    /// No response arrived, so the write may or may not have happened.
     Unknown,
 }
 
 /// One request of the test.
 #[derive(Clone, Debug)]
 pub struct Record {
-    /// Which.
     pub ticket: Ticket,
-    /// When it was made.
+    /// When the request was made.
     pub at: Instant,
-    /// The method.
     pub method: Method,
-    /// The path.
     pub path: String,
-    /// The request's outcome.
     pub outcome: Outcome,
-    /// When it ended.
+    /// When the request completed.
     pub ended: Option<Instant>,
-    /// Its access to a register, if any.
+    /// The request's access to a register, if any.
     pub(crate) register: Option<(String, Access)>,
 }
 
@@ -53,7 +50,7 @@ pub(crate) enum Access {
 }
 
 impl Record {
-    /// Its operation on its register; `None` if it certainly had no effect.
+    /// Returns the request's register operation, or `None` if it certainly had no effect.
     fn operation(&self) -> Option<Operation> {
         let (_, access) = self.register.as_ref()?;
         let written = match access {
@@ -63,6 +60,7 @@ impl Record {
         };
         let (answered, action) = match (&self.outcome, written) {
             (Outcome::Acknowledged(_), Some(value)) => (self.ended, Action::Write(value)),
+            // A write without a response may take effect at any later time.
             (Outcome::Pending | Outcome::Unknown, Some(value)) => (None, Action::Write(value)),
             (Outcome::Acknowledged(response), None) => {
                 (self.ended, Action::Read(value_of(response)))
@@ -78,7 +76,7 @@ impl Record {
         })
     }
 
-    /// Whether it wrote something and was told so.
+    /// Whether this is a write that succeeded.
     pub fn is_acknowledged_write(&self) -> bool {
         let writes = matches!(
             self.method,
@@ -95,7 +93,6 @@ pub struct History {
 }
 
 impl History {
-    /// Every request.
     pub fn records(&self) -> &[Record] {
         &self.records
     }
@@ -112,8 +109,8 @@ impl History {
         &self.records[ticket.0 as usize].outcome
     }
 
-    /// Whether every register was one to its clients: each operation took place at a moment between
-    /// its call and its answer.
+    /// Checks that every register is linearizable: each operation took effect at some moment
+    /// between its call and its response.
     ///
     /// # Panics
     ///
@@ -155,9 +152,10 @@ impl History {
         ticket
     }
 
-    /// The first end counts: a client that gave up waiting does not hear of a later answer.
+    /// Records a request's outcome. Only the first one counts, because a client that has given up
+    /// never sees a later response.
     pub(crate) fn end(&mut self, at: Instant, ticket: Ticket, outcome: Outcome) {
-        // Requests from before the history was begun anew.
+        // Ignore requests from before the history was reset.
         let Some(record) = self.records.get_mut(ticket.0 as usize) else {
             return;
         };

@@ -1,4 +1,5 @@
-//! The invariants of every run: one property a file, checked after every event or at convergence.
+//! The invariants of every run, one property per file. They are checked after every event or at
+//! convergence.
 
 mod acknowledged_writes;
 mod agreement;
@@ -28,10 +29,10 @@ use coracle_store::{Change, View};
 
 pub(crate) use agreement::Agreement;
 
-/// A property that does not hold, and how.
+/// A violated invariant.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Broken {
-    /// The property.
+    /// The invariant's name.
     pub(crate) property: &'static str,
     /// The description of the violation.
     pub(crate) why: String,
@@ -59,7 +60,7 @@ pub(crate) struct Invariants {
 }
 
 impl Invariants {
-    /// The state changed.
+    /// Checks the invariants after a change to the store.
     pub(crate) fn changed(
         &mut self,
         now: Now,
@@ -78,7 +79,7 @@ impl Invariants {
         self.replica_bounds.changed(now.mono, view, changes)
     }
 
-    /// Takes an event of a node's runtime.
+    /// Checks the invariants after an event from a node's runtime.
     pub(crate) fn runtime(
         &mut self,
         now: Now,
@@ -98,7 +99,7 @@ impl Invariants {
         }
     }
 
-    /// A node's containers ended with it.
+    /// Records that a node has died along with its containers.
     pub(crate) fn node_lost(&mut self, now: Now, node: &str, view: &View) {
         self.one_instance.node_lost(node);
         self.rollout_bounds
@@ -112,12 +113,12 @@ impl Invariants {
         self.one_instance = one_instance::OneInstance::default();
     }
 
-    /// A member that crashed serves again.
+    /// Checks the invariants when a crashed member serves again.
     pub(crate) fn recovered(before: &View, now: &View) -> Checked {
         acknowledged_writes::check(before, now)
     }
 
-    /// Nothing is under way any more.
+    /// Checks the invariants that hold once the cluster is at rest.
     pub(crate) fn converged(view: &View) -> Checked {
         owners_exist::check(view)
     }

@@ -1,11 +1,10 @@
-//! The other driver: the machines of Coracle under a virtual clock, with disks and a network that
-//! fail as a seed says.
+//! A deterministic simulator. It drives Coracle's state machines under a virtual clock, with disk
+//! and network faults drawn from a seed.
 //!
-//! [`TestCluster`] runs the very objects that the production driver runs: the control plane,
-//! request machines, node agents. There is no thread, no clock and no socket here, so an hour takes
-//! milliseconds and equal seeds give equal runs, event by event. Containers follow scripts.
-//! Invariants are checked after every event; a failure prints the seed and the command that replays
-//! it.
+//! [`TestCluster`] runs the same code as the production driver: the control plane, request handlers
+//! and node agents. There are no threads, clocks or sockets, so a simulated hour takes milliseconds
+//! and equal seeds give identical runs. Containers follow scripts. Invariants are checked after
+//! every event, and a failure prints the seed and the command that replays it.
 
 mod builder;
 mod cluster;

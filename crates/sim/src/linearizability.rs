@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 
 use coracle_base::Instant;
 
-/// The most operations on one register, and the most states that are tried.
+/// The maximum number of operations on one register, and of states that the search visits.
 const OPERATIONS_MAX: usize = 128;
 const STATES_MAX: usize = 1_000_000;
 
@@ -22,17 +22,17 @@ pub(crate) enum Action {
     Read(Option<u64>),
 }
 
-/// One operation.
+/// An action with the times of its call and its response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Operation {
     pub(crate) called: Instant,
-    /// `None`: its outcome is not known.
+    /// `None` if the outcome is unknown.
     pub(crate) answered: Option<Instant>,
     pub(crate) action: Action,
 }
 
-/// Whether there is an order. An operation that is not known to have happened must be a write, and
-/// no value but nothing is written twice.
+/// Whether the operations have a valid linearization. Every unanswered operation must be a write,
+/// and no value may be written twice, except by deletions.
 pub(crate) fn is_linearizable(operations: &[Operation]) -> bool {
     // A write without an answer that no client read might as well not have happened.
     let read = |value| {
@@ -55,6 +55,7 @@ pub(crate) fn is_linearizable(operations: &[Operation]) -> bool {
         .enumerate()
         .filter(|(_, operation)| operation.answered.is_some());
     let must: u128 = must.map(|(index, _)| 1 << index).sum();
+    // A search state is the set of placed operations, as a bit mask, and the register's value.
     let mut tried = BTreeSet::new();
     let mut stack = vec![(0_u128, None)];
     while let Some((done, value)) = stack.pop() {
@@ -72,7 +73,8 @@ pub(crate) fn is_linearizable(operations: &[Operation]) -> bool {
     false
 }
 
-/// The possible next operations: those called before any remaining one was answered.
+/// Pushes the possible next states. An operation can come next if it was called before any
+/// remaining one was answered.
 fn next(
     operations: &[&Operation],
     done: u128,
@@ -90,7 +92,7 @@ fn next(
         first_answer.is_none_or(|answer| operation.called <= answer)
     };
     let candidates = rest().filter(is_due);
-    // A read that fits changes nothing: it can only come now or be harder to place later.
+    // A matching read changes nothing, so placing it now is never worse than placing it later.
     if let Some((index, _)) = candidates
         .clone()
         .find(|(_, operation)| operation.action == Action::Read(value))
@@ -99,7 +101,8 @@ fn next(
     }
     let reads =
         |value| rest().filter(move |(_, operation)| operation.action == Action::Read(value));
-    // A write has to come next, and an overwritten value never returns.
+    // A write must come next, and an overwritten value never returns. Any remaining read of this
+    // value makes this a dead end.
     if value.is_some() && reads(value).next().is_some() {
         return;
     }

@@ -1,4 +1,4 @@
-//! A scenario's commands for machines: joins of members and workers, power, recovery and restore.
+//! Scenario commands for machines: joining members and workers, power, recovery and restore.
 //!
 //! A machine has one member or worker, and a node of the same name. Its peers admit it by the
 //! member list and its key, as in a cluster of several computers.
@@ -14,7 +14,7 @@ use coracle_store::View;
 use crate::world::Call;
 use crate::{Backup, Class, History, TestCluster, Who};
 
-/// How often a record is proposed before a scenario gives up.
+/// How many times a record is proposed before a scenario gives up.
 const LIST_ATTEMPTS: usize = 100;
 
 impl TestCluster {
@@ -87,7 +87,7 @@ impl TestCluster {
         }
     }
 
-    /// The member whose stream of objects a worker follows at the moment.
+    /// The member whose object stream a worker currently follows.
     #[track_caller]
     pub fn upstream_of(&self, worker: MemberId) -> Option<MemberId> {
         self.world.upstream_of(&self.node_of(worker))
@@ -146,7 +146,7 @@ impl TestCluster {
         }
     }
 
-    /// Switches a machine off for good. The other commands no longer count it as a member.
+    /// Switches a machine off permanently. The other commands no longer count it as a member.
     #[track_caller]
     pub fn discard(&mut self, id: MemberId) {
         self.power_off(id);
@@ -171,7 +171,7 @@ impl TestCluster {
         self.count(Class::Recoveries);
     }
 
-    /// Runs the same command by mistake. The other members remain the observed cluster.
+    /// Like [`Self::recover`], but by mistake. The other members remain the observed cluster.
     #[track_caller]
     pub fn recover_beside_majority(&mut self, member: MemberId) {
         self.world.recover(self.world.index_of(member));

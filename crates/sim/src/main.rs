@@ -1,4 +1,4 @@
-//! `coracle-sim`: many seeds of the swarm one after the other, or one of them again.
+//! `coracle-sim`, which runs many seeds of the swarm in sequence, or replays one.
 //!
 //! Only this part of the crate has a clock, to report the speed. A run depends on its seed alone.
 
@@ -87,8 +87,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// Runs a plan; a failure has printed itself, with the last events and the command that shows it
-/// again.
+/// Runs a plan. A failed run has already printed its last events and the command that replays it.
 fn attempt(plan: &Plan) -> Option<Report> {
     catch_unwind(AssertUnwindSafe(|| plan.run())).ok()
 }
@@ -102,7 +101,7 @@ fn again(plan: &Plan) -> bool {
     report.is_some()
 }
 
-/// Seeds one after the other, with a line now and then.
+/// Runs a range of seeds in sequence, with periodic progress reports.
 fn many(arguments: &Arguments) -> bool {
     let mut pace = Pace::begin();
     let mut totals = Totals::default();
@@ -120,7 +119,7 @@ fn many(arguments: &Arguments) -> bool {
     true
 }
 
-/// How much virtual time passes in how much real time.
+/// Measures virtual time against real time.
 #[derive(Debug)]
 struct Pace {
     begun: Instant,
@@ -128,7 +127,7 @@ struct Pace {
     simulated: Duration,
 }
 
-/// How often there is a line.
+/// The interval between progress reports.
 const TELL_EVERY: Duration = Duration::from_secs(5);
 
 impl Pace {

@@ -1,12 +1,12 @@
-//! Objects as text: YAML, or a line an object: `kind/name` and then `field=value` pairs. A template
-//! fills in the kind's required fields.
+//! Parses test manifests: either YAML, or one line per object with `kind/name` followed by
+//! `field=value` pairs. A template fills in the kind's required fields.
 
 use coracle_api::codec::yaml;
 use coracle_api::{GroupVersion, Method, ObjectKey, Request, Resource, UserInfo};
 use coracle_store::View;
 use serde_json::{Value, json};
 
-/// The resource of any of its names: plural, singular, short name or kind.
+/// Looks up a resource by its plural, singular, short name or kind.
 #[track_caller]
 pub(crate) fn resource(view: &View, name: &str) -> Resource {
     view.registry()
@@ -15,7 +15,7 @@ pub(crate) fn resource(view: &View, name: &str) -> Resource {
         .unwrap_or_else(|| panic!("there is no resource {name:?}"))
 }
 
-/// The objects of a text: its YAML documents, or its lines as strings.
+/// Splits a manifest into its YAML documents, or into its lines as strings.
 #[track_caller]
 pub(crate) fn objects(text: &str) -> Vec<Value> {
     let lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
@@ -121,7 +121,7 @@ fn of_line(view: &View, line: &str) -> Request {
     .json(object)
 }
 
-/// The required fields of a kind.
+/// Returns a minimal object with the kind's required fields.
 fn template(resource: &Resource, key: &ObjectKey) -> Value {
     let name = &*key.name;
     let mut object = json!({
@@ -156,8 +156,8 @@ fn template(resource: &Resource, key: &ObjectKey) -> Value {
     object
 }
 
-/// Sets a field: one of a workload's pods, one of a Deployment's strategy, or any other by its path
-/// from the root.
+/// Sets a field. Common pod and Deployment fields have short names, and any other is given by its
+/// path from the root.
 fn set(object: &mut Value, resource: &Resource, field: &str, text: &str) {
     let parsed = if field.starts_with("data.") {
         Value::from(text)

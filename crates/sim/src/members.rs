@@ -1,5 +1,4 @@
-//! A scenario's commands for members: selection, faults, partitions, and registers for testing
-//! them.
+//! Scenario commands for members: selection, faults, partitions, and registers to test them with.
 
 use std::ops::Sub;
 use std::time::Duration;
@@ -12,23 +11,23 @@ use serde_json::json;
 use crate::history::{Access, Outcome, Ticket, value_of};
 use crate::{Backup, Class, TestCluster, Totals, Weather};
 
-/// Which member is meant.
+/// Selects a member by its role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Who {
     /// The leader of the highest term.
     Leader,
-    /// The first that follows with a vote.
+    /// The first voting follower.
     Follower,
 }
 
-/// Some of the members.
+/// A subset of the members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Side {
-    /// Every one.
+    /// All members.
     All,
-    /// Every one but this.
+    /// All members except this one.
     But(MemberId),
-    /// This one.
+    /// Only this member.
     One(MemberId),
 }
 
@@ -51,7 +50,7 @@ impl Sub<MemberId> for Side {
     }
 }
 
-/// A client of one member. When that is down it goes to another.
+/// A client of one member, which fails over to another if that member is down.
 #[derive(Debug)]
 pub struct Via<'a> {
     cluster: &'a mut TestCluster,
@@ -98,7 +97,7 @@ impl Via<'_> {
     }
 }
 
-/// A register is a ConfigMap.
+/// Returns the path of the ConfigMap that backs a register.
 fn path(register: &str) -> String {
     format!("/api/v1/namespaces/default/configmaps/{register}")
 }
@@ -114,7 +113,7 @@ impl TestCluster {
         }
     }
 
-    /// A member by its role; waits until there is one.
+    /// Returns a member with this role, waiting until there is one.
     #[track_caller]
     pub fn who(&mut self, who: Who) -> MemberId {
         let find = |c: &Self| match who {
@@ -136,7 +135,7 @@ impl TestCluster {
             .map(|m| self.world.members[m].id)
     }
 
-    /// How the members that run stand, in the order of their ids.
+    /// Returns the Raft status of each running member, ordered by ID.
     pub fn statuses(&self) -> Vec<Status> {
         self.world
             .observed_members()
@@ -187,7 +186,7 @@ impl TestCluster {
         }
     }
 
-    /// Waits until a request has come to its end.
+    /// Waits until a request has completed.
     #[track_caller]
     pub fn wait(&mut self, ticket: Ticket) -> Outcome {
         self.run_until(|c| *c.history().outcome(ticket) != Outcome::Pending);
@@ -216,7 +215,7 @@ impl TestCluster {
         self.world.start_member(m);
     }
 
-    /// Messages between a member and others are lost, in both directions.
+    /// Drops all messages between a member and `others`, in both directions.
     pub fn cut(&mut self, member: MemberId, others: Side) {
         self.cut_one_way(member, others);
         for other in self
@@ -228,7 +227,7 @@ impl TestCluster {
         }
     }
 
-    /// Messages from a member to others are lost; it still hears them.
+    /// Drops all messages from a member to `others`. It still receives theirs.
     pub fn cut_one_way(&mut self, member: MemberId, others: Side) {
         self.world.totals.add(Class::Partitions, 1);
         for other in self
@@ -258,12 +257,12 @@ impl TestCluster {
         self.world.slow_disk(m, factor, until);
     }
 
-    /// How the network between members is from now on.
+    /// Sets the conditions of the network between members.
     pub fn weather(&mut self, weather: Weather) {
         self.world.network.weather = weather;
     }
 
-    /// A member's process stands still for a while: its inputs wait.
+    /// Pauses a member's process for a while. Its inputs are queued.
     #[track_caller]
     pub fn pause(&mut self, member: MemberId, time: Duration) {
         self.world.totals.add(Class::Pauses, 1);
@@ -272,7 +271,7 @@ impl TestCluster {
         self.world.pause_member(m, until);
     }
 
-    /// A member's wall clock is set, so far ahead of the world's.
+    /// Sets a member's wall clock this far ahead of the simulation's.
     #[track_caller]
     pub fn set_clock(&mut self, member: MemberId, ahead: Duration) {
         self.world.totals.add(Class::ClockJumps, 1);
@@ -280,27 +279,27 @@ impl TestCluster {
         self.world.set_clock(m, ahead);
     }
 
-    /// Sets the wall clock of all members and nodes, so far ahead of the time that has passed. A
-    /// smaller value than before sets it back.
+    /// Sets the wall clock of all members and nodes this far ahead of the elapsed time. A smaller
+    /// value than before sets it back.
     pub fn set_wall_clock(&mut self, ahead: Duration) {
         self.world.totals.add(Class::WallClockJumps, 1);
         self.world.set_wall_clock(ahead);
     }
 
-    /// A member's wall clock is a little ahead from the beginning: no noticeable jump.
+    /// Gives a member's wall clock a small initial skew, which does not count as a jump.
     #[track_caller]
     pub(crate) fn skew_clock(&mut self, member: MemberId, ahead: Duration) {
         let m = self.world.index_of(member);
         self.world.set_clock(m, ahead);
     }
 
-    /// Starts checking rollout bounds. From now on no client changes replica counts, and each
-    /// Deployment must keep its strategy's promises under any fault.
+    /// Starts checking rollout limits. From now on no client may change replica counts, and each
+    /// Deployment must keep to its strategy under any fault.
     pub fn begin_promises(&mut self) {
         self.world.invariants.rollout_bounds.hold = true;
     }
 
-    /// Deployments may be scaled again.
+    /// Stops checking rollout limits, so that Deployments may be scaled again.
     pub fn end_promises(&mut self) {
         self.world.invariants.rollout_bounds.hold = false;
     }
@@ -310,20 +309,20 @@ impl TestCluster {
         self.world.totals.add(class, 1);
     }
 
-    /// Asks that a member leads.
+    /// Asks for the leadership to move to a member.
     #[track_caller]
     pub fn transfer_lead(&mut self, to: MemberId) {
         let m = self.world.index_of(self.leader_of(Side::All).unwrap_or(to));
         self.world.tell_member(m, Input::TransferLead(to));
     }
 
-    /// A backup of a member's state.
+    /// Takes a backup of a member's state.
     #[track_caller]
     pub fn back_up(&self, member: MemberId) -> Backup {
         self.world.back_up(self.world.index_of(member))
     }
 
-    /// A new member, written into the list through the leader.
+    /// Starts a new member, and adds it to the list through the leader.
     #[track_caller]
     pub fn join(&mut self, wants: Wants) -> MemberId {
         let id = self.start_joining();
@@ -331,7 +330,7 @@ impl TestCluster {
         id
     }
 
-    /// A new member that runs and waits until it is spoken to; it is in no list yet.
+    /// Starts a new member that is not listed yet. It waits until a peer contacts it.
     pub fn start_joining(&mut self) -> MemberId {
         let listed = MemberRecord::next_id(self.view());
         let known = self
@@ -393,7 +392,7 @@ impl TestCluster {
             .tell_member(m, Input::Submit(ProposalId(u64::MAX), transaction));
     }
 
-    /// Lets time pass until every member that runs has the same state, and one leads.
+    /// Runs until all running members have the same state and one is the leader.
     ///
     /// # Panics
     ///

@@ -1,32 +1,32 @@
-//! Deliberate faults of the driver, to see that the swarm finds them. Each breaks one line of the
-//! contract between a driver and the machines, as a careless one would.
+//! Deliberate driver bugs, which prove that the swarm can find them. Each breaks one rule of the
+//! contract between a driver and the state machines.
 //!
-//! All of them are in this driver, around machines that are those of production. Nothing else can
-//! be made wrong so, because nothing that is shipped knows of this.
+//! All mutations live in the simulator's driver, around unchanged production state machines. No
+//! shipped code knows about them, so they cannot affect it.
 
 /// A deliberate fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Mutation {
-    /// A disk says that a batch is durable while it is still in its memory.
+    /// A disk reports a batch as durable while it is still only cached.
     SkippedFsync,
     /// A member acknowledges entries before they are durable.
     WordBeforeFsync,
-    /// A client is answered when its write is proposed, as if that were applied.
+    /// A client gets its response when its write is proposed, as if it were already applied.
     AnswerBeforeCommit,
-    /// A member begins with a state that is newer than its log says, and applies entries to it
+    /// A member starts with a state that is newer than its log says, and applies entries to it
     /// again.
     AppliedTwice,
     /// A member answers reads without checking that it is up to date.
     StaleRead,
-    /// A member that was started answers before it has everything that was acknowledged.
+    /// A restarted member serves requests before it has every acknowledged write.
     ServedTooEarly,
     /// A restarting sole member skips the read barrier while it replays its log, and answers from
     /// its empty view.
     EmptyStoreRead,
-    /// An event of a watch gets lost now and then.
+    /// A watch occasionally loses an event.
     LostWatchEvent,
-    /// A cluster that was restored from a backup counts on from the backup's revision.
+    /// A cluster that was restored from a backup continues from the backup's revision.
     RevisionReused,
     /// A recovery or a restore removes the lost members from the list, but leaves their Nodes and
     /// pods.
@@ -44,19 +44,19 @@ pub enum Mutation {
     ForwardedTwice,
     /// A crash loses a member's vote and term.
     VoteForgotten,
-    /// A member takes half of another one's state for the whole.
+    /// A member mistakes half of a snapshot for the whole.
     HalfSnapshot,
     /// A later leader executes the actions of an earlier leader's controllers.
     OldLeaderActs,
-    /// A node takes every container for ready as soon as it has started.
+    /// A node reports every container as ready as soon as it has started.
     ReadyAtOnce,
     /// A node removes a volume's directory as soon as it has sent the files.
     SourceRemovedEarly,
-    /// A node takes the files of a broken transfer for the whole volume.
+    /// A node mistakes the files of a broken transfer for the whole volume.
     PartialCopyAccepted,
     /// A node does not sync the files of a volume that it has received.
     MovedVolumeNotSynced,
-    /// A runtime reports the exit of a container that goes on writing to its volume.
+    /// A runtime reports the exit of a container that is still writing to its volume.
     ExitReportedEarly,
     /// A node does not sync the images that it stores.
     ImageNotSynced,
@@ -77,7 +77,7 @@ pub enum Mutation {
 }
 
 impl Mutation {
-    /// Every one.
+    /// All mutations.
     pub const ALL: [Self; 31] = [
         Self::SkippedFsync,
         Self::WordBeforeFsync,
@@ -112,7 +112,7 @@ impl Mutation {
         Self::KeysForLeavingMember,
     ];
 
-    /// Whether only a run with volumes and images can show it.
+    /// Whether only a run with volumes and images can reveal this mutation.
     pub(crate) fn concerns_storage(self) -> bool {
         matches!(
             self,
@@ -125,7 +125,7 @@ impl Mutation {
         )
     }
 
-    /// Whether only a disaster drill can show it.
+    /// Whether only a disaster drill can reveal this mutation.
     pub(crate) fn needs_drill(self) -> bool {
         matches!(
             self,
@@ -137,7 +137,7 @@ impl Mutation {
         )
     }
 
-    /// The one of a name, which is that of its variant.
+    /// Looks up a mutation by the name of its variant.
     pub fn named(name: &str) -> Option<Self> {
         Self::ALL
             .into_iter()

@@ -6,14 +6,14 @@ use std::time::Duration;
 use coracle_base::Rng;
 use coracle_raft::MemberId;
 
-/// How bad the network is; each probability in thousandths.
+/// The network's conditions. Probabilities are in thousandths.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Weather {
-    /// How many messages are lost.
+    /// The probability that a message is lost.
     pub loss: u64,
-    /// How many arrive twice.
+    /// The probability that a message arrives twice.
     pub duplicates: u64,
-    /// The longest that a message is on its way: those of one pair overtake each other.
+    /// The maximum delay of a message. Delays are random, so messages may be reordered.
     pub delay: Duration,
 }
 
@@ -49,7 +49,7 @@ impl Network {
         }
     }
 
-    /// Nothing goes from one member to another any more.
+    /// Cuts the link from one member to another.
     pub(crate) fn cut(&mut self, from: MemberId, to: MemberId) {
         self.cuts.insert((from, to));
     }
@@ -67,7 +67,7 @@ impl Network {
         self.cuts.contains(&(from, to))
     }
 
-    /// After which times a message arrives: mostly once, sometimes never, sometimes twice.
+    /// Returns the delay of each delivery of a message: usually one, but sometimes none or two.
     pub(crate) fn send(&mut self, from: MemberId, to: MemberId) -> Vec<Duration> {
         if self.is_cut(from, to) || self.rng.below(1000) < self.weather.loss {
             self.lost += 1;

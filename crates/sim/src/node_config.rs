@@ -6,7 +6,7 @@ use coracle_node::{Capacity, NodeConfig, RuntimeFeature};
 /// removed member takes its volumes with it, which other workloads do not expect.
 pub(crate) const MEMBER_NODE: &str = "example.com/member";
 
-/// A node of four cores whose pods follow the scripts.
+/// Returns the configuration of a four-core node whose pods follow the scripts.
 pub(crate) fn node_config(name: &str) -> NodeConfig {
     let mut config = NodeConfig::new(name);
     config.capacity = Capacity {

@@ -1,4 +1,4 @@
-//! Short texts about the state, for tests to compare.
+//! Renders the cluster's state as short reports for tests to compare.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -11,13 +11,13 @@ use serde_json::Value;
 
 use crate::timeline::{Timeline, state};
 
-/// How long after: `+10s`.
+/// Formats a time offset, such as `+10s`.
 fn after(at: Instant, from: Instant) -> String {
     format!("+{}s", at.saturating_since(from).as_secs())
 }
 
-/// A line for each instance of a pod's containers: when it started (from the pod's creation), and
-/// how it ended.
+/// Renders one line per instance of a pod's containers: when it started, relative to the pod's
+/// creation, and how it exited.
 pub(crate) fn timeline(timeline: &Timeline) -> String {
     let several = timeline
         .runs
@@ -63,8 +63,8 @@ pub(crate) fn states(timeline: &Timeline) -> String {
     text
 }
 
-/// The Events of an object, in the order of their first time, to the millisecond; its uid, which is
-/// drawn, is `UID` in them.
+/// Renders an object's Events in the order of their first occurrence, to the millisecond. The
+/// object's random UID is replaced with `UID`.
 pub(crate) fn events(view: &View, key: &ObjectKey) -> String {
     let mut events: Vec<Value> = view
         .list(&EVENTS, None)
@@ -72,7 +72,7 @@ pub(crate) fn events(view: &View, key: &ObjectKey) -> String {
         .filter(|event| event["involvedObject"]["name"] == *key.name && is_of(view, event, key))
         .collect();
     // An Event's name ends in the time of its first occurrence, whose last 20 bits (a millisecond)
-    // are drawn.
+    // are random.
     events.sort_by_key(|event| {
         let text = |field: &str| event[field].as_str().unwrap_or_default().to_owned();
         let name = event["metadata"]["name"].as_str().unwrap_or_default();
@@ -133,8 +133,8 @@ pub(crate) fn conditions(view: &View, key: &ObjectKey) -> String {
     text
 }
 
-/// A line for each pod (of a Deployment, with `owner`): image, node and state. Names are drawn, so
-/// that they are left out for a Deployment's.
+/// Renders one line per pod with its image, node and state. With `owner`, only that Deployment's
+/// pods are shown, without their random names.
 pub(crate) fn pods(view: &View, owner: Option<&ObjectKey>) -> String {
     let mut lines = Vec::new();
     for pod in view.list(&PODS, None) {
@@ -188,7 +188,7 @@ fn is_owned(view: &View, pod: &Object, owner: &ObjectKey) -> bool {
         .is_some_and(|deployment| deployment == *owner.name)
 }
 
-/// Whether every Deployment is as it should be, and nothing is on its way out.
+/// Whether every Deployment is rolled out and no object is terminating.
 pub(crate) fn is_converged(view: &View) -> bool {
     let rolled_out = |deployment: &Value| {
         let number = |part: &str, field: &str| deployment[part][field].as_i64().unwrap_or(0);

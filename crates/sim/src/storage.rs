@@ -1,4 +1,4 @@
-//! A scenario's commands for the volumes and images on the members' own nodes. They need
+//! Scenario commands for the volumes and images on the members' own nodes. They require
 //! [`crate::Builder::member_nodes`].
 
 use std::time::Duration;
@@ -37,8 +37,8 @@ impl TestCluster {
         });
     }
 
-    /// The lines for [`Self::apply`] of a claim in `default`, and of a Deployment of the same name
-    /// whose pod keeps writing to it.
+    /// Returns the lines for [`Self::apply`] that create a claim in `default`, and a Deployment of
+    /// the same name whose pod keeps writing to it.
     pub fn writer(name: &str) -> String {
         let claim = json!({
             "accessModes": ["ReadWriteOnce"],
@@ -80,8 +80,8 @@ impl TestCluster {
         Some(&directory.records)
     }
 
-    /// Orders a move as `coracle volume move` does, without waiting. `None` if the claim has no
-    /// volume.
+    /// Requests a move like `coracle volume move`, without waiting. Returns `None` if the claim has
+    /// no volume.
     #[track_caller]
     pub fn move_volume(&mut self, via: MemberId, claim: &str, to: MemberId) -> Option<Ticket> {
         let order = Move {
@@ -111,8 +111,8 @@ impl TestCluster {
         Some(self.submit_via(via, request))
     }
 
-    /// Imports an image with new contents on a member, without waiting. A member that has not
-    /// caught up since its start refuses that.
+    /// Imports an image with new contents on a member, without waiting. Does nothing if the member
+    /// has not caught up since its start.
     #[track_caller]
     pub fn import_image(&mut self, member: MemberId, name: &str) {
         let m = self.world.index_of(member);
@@ -138,7 +138,7 @@ impl TestCluster {
         (!image.is_damaged()).then_some(&image.version.checksum)
     }
 
-    /// Cuts off the end of a member's copy of an image.
+    /// Truncates a member's copy of an image.
     ///
     /// # Panics
     ///

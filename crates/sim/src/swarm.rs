@@ -1,10 +1,10 @@
-//! A swarm: whole clusters whose every option is drawn from one seed, in two phases. First, faults
-//! strike under load, and all invariants must hold. Then the swarm heals a quorum and later all
-//! members, and the cluster must recover in time. Some seeds also run a disaster drill with
-//! workers.
+//! Swarm testing: whole clusters whose options are all drawn from one seed. A run has two phases.
+//! First, faults are injected under load, and all invariants must hold. Then the swarm heals a
+//! quorum and later all members, and the cluster must recover in time. Some seeds also run a
+//! disaster drill with workers.
 //!
-//! Invariants are looked at after every event and a broken one panics, so a run that returns was a
-//! good one. Nothing here knows a clock or a thread: the caller has these.
+//! Invariants are checked after every event and a violation panics, so a run that returns has
+//! passed. Clocks and threads are left to the caller.
 
 mod admin;
 mod drill;
@@ -28,11 +28,11 @@ use crate::{MemberId, Script, TestCluster, Ticket, Totals, Weather};
 use fault::Fault;
 pub use plan::Plan;
 
-/// How long the first phase is at least, and how much happens in it.
+/// The minimum duration of the first phase.
 pub const PHASE: Duration = Duration::from_mins(1);
-/// How many operations clients begin in it at least.
+/// The minimum number of client operations in the first phase.
 pub const OPERATIONS: u64 = 200;
-/// How many faults it has at least.
+/// The minimum number of faults in the first phase.
 pub const FAULTS: u64 = 10;
 /// The salt that separates a run's draws from its world's.
 const DRAWS: u64 = 0x73_7761_726d;
@@ -45,20 +45,20 @@ pub struct Report {
     pub seed: u64,
     /// The counts of occurrences.
     pub totals: Totals,
-    /// How much time passed in it.
+    /// The virtual time that passed.
     pub elapsed: Duration,
-    /// How many events happened.
+    /// The number of events.
     pub events: u64,
-    /// The operations of clients on registers.
+    /// The number of client operations on registers.
     pub operations: u64,
-    /// The faults.
+    /// The number of faults.
     pub faults: u64,
-    /// The digest of everything that happened.
+    /// A digest of all events.
     pub digest: String,
 }
 
 impl Report {
-    /// The report of two clusters of one seed.
+    /// Combines the reports of two clusters with the same seed.
     fn plus(self, other: Self) -> Self {
         Self {
             seed: self.seed,
@@ -101,7 +101,7 @@ pub fn run(seed: u64) -> Report {
 }
 
 impl Plan {
-    /// Runs it.
+    /// Runs the plan.
     ///
     /// # Panics
     ///
@@ -125,7 +125,7 @@ impl Plan {
     }
 }
 
-/// A run under way.
+/// A run in progress.
 #[derive(Debug)]
 struct Run<'a> {
     plan: &'a Plan,
@@ -136,17 +136,17 @@ struct Run<'a> {
     admins: admin::Administrators,
     faults: u64,
     operations: u64,
-    /// The last value that was written: none is written twice.
+    /// The last value written. The linearizability check requires that no value is written twice.
     value: u64,
-    /// Members that were asked to go.
+    /// The members whose removal was requested.
     removed: Vec<MemberId>,
     dead_nodes: Vec<String>,
     cut_nodes: Vec<String>,
-    /// Requests about workloads: each comes to an end.
+    /// The requests about workloads, each of which must complete.
     tickets: Vec<Ticket>,
     /// Requests that must not be stored.
     attacks: Vec<Ticket>,
-    /// How many requests the webhook has refused.
+    /// How many requests the webhook has rejected.
     refused: Arc<AtomicU64>,
 }
 
@@ -247,7 +247,7 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// A time around this one.
+    /// Draws a duration between half and one and a half times `time`.
     fn about(&mut self, time: Duration) -> Duration {
         time / 2 + Duration::from_micros(self.rng.below(time.as_micros() as u64))
     }
@@ -256,7 +256,8 @@ impl<'a> Run<'a> {
         among[self.rng.below(among.len() as u64) as usize].clone()
     }
 
-    /// One fault, or the end of one: such as is possible now.
+    /// Injects or ends one fault, chosen by weight. Draws again if the fault is not possible right
+    /// now.
     fn strike(&mut self) {
         let sum: u64 = self.plan.faults.iter().map(|(_, weight)| *weight).sum();
         for _ in 0..8 {
@@ -287,7 +288,7 @@ impl<'a> Run<'a> {
     }
 }
 
-/// The network of a house in which nothing is wrong.
+/// A healthy home network.
 fn calm() -> Weather {
     Weather::default()
 }

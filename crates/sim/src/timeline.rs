@@ -1,4 +1,4 @@
-//! The timeline of pods: starts and ends from the runtimes, states from the API.
+//! Pod timelines: container starts and exits from the runtimes, and states from the API.
 
 use std::collections::BTreeMap;
 
@@ -18,10 +18,10 @@ pub(crate) struct Run {
     pub(crate) ended: Option<(Instant, String)>,
 }
 
-/// One pod's way.
+/// The history of one pod.
 #[derive(Debug, Default)]
 pub(crate) struct Timeline {
-    /// When it was created.
+    /// When the pod was created.
     pub(crate) created: Instant,
     /// The instances of its containers, in the order in which they started.
     pub(crate) runs: Vec<Run>,
@@ -29,7 +29,7 @@ pub(crate) struct Timeline {
     pub(crate) states: Vec<(Instant, String)>,
 }
 
-/// Every pod's.
+/// The timelines of all pods.
 #[derive(Debug, Default)]
 pub(crate) struct Timelines {
     pods: BTreeMap<Uid, Timeline>,
@@ -38,7 +38,7 @@ pub(crate) struct Timelines {
 }
 
 impl Timelines {
-    /// The way of the latest pod of a name.
+    /// Returns the timeline of the latest pod with this name.
     pub(crate) fn pod(&self, key: &ObjectKey) -> Option<&Timeline> {
         self.pods.get(self.names.get(key)?)
     }
@@ -105,7 +105,8 @@ impl Timelines {
                     .get_mut(&id.pod)
                     .into_iter()
                     .flat_map(|timeline| &mut timeline.runs);
-                // A container that was over when it was asked to end says so again.
+                // A container that had already exited when it was asked to stop reports its exit
+                // again.
                 for run in runs.filter(|run| run.id == *id && run.ended.is_none()) {
                     run.ended = Some((at, reason(exit)));
                 }
@@ -114,7 +115,7 @@ impl Timelines {
         }
     }
 
-    /// A node's containers ended with it.
+    /// Records that a node has died along with its containers.
     pub(crate) fn node_lost(&mut self, at: Instant, node: &str) {
         let runs = self
             .pods

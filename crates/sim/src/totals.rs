@@ -1,4 +1,4 @@
-//! The counts of occurrences in a run: a swarm that never meets something proves nothing about it.
+//! Counts what happened in a run. A swarm that never hits a situation proves nothing about it.
 
 use std::fmt;
 
@@ -14,33 +14,33 @@ pub enum Class {
     Elections,
     /// Members whose process was killed.
     Crashes,
-    /// Batches that a crash met in the middle of being written.
+    /// Batches that were being written during a crash.
     TornWrites,
-    /// Batches behind these, of which nothing was written.
+    /// Batches queued after a torn one, which were never written.
     LostWrites,
     /// Disks that became slow for a while.
     SlowDisks,
-    /// Partitions made, one-way ones among them.
+    /// Partitions, including one-way ones.
     Partitions,
     /// Messages between members that were lost.
     LostMessages,
-    /// Messages between members that came twice.
+    /// Messages between members that arrived twice.
     DoubledMessages,
-    /// States of other members installed.
+    /// Snapshots installed from other members.
     Snapshots,
     /// Changes of the group, as each member applied them.
     Memberships,
     /// Members that stopped because they were removed.
     Removals,
-    /// Clocks set.
+    /// Jumps of one member's clock.
     ClockJumps,
-    /// Processes that stood still for a while.
+    /// Processes that were paused.
     Pauses,
     /// Nodes that lost their power, their agent or the network.
     NodeFaults,
     /// Containers started.
     Containers,
-    /// Watches begun again where an earlier one ended.
+    /// Watches that resumed where an earlier one ended.
     Rewatches,
     /// Times that a quorum was healed and the rest was not.
     Quorums,
@@ -54,13 +54,13 @@ pub enum Class {
     MistakenRecoveries,
     /// Backups that were restored after the loss of all machines and their nodes.
     MachineRestores,
-    /// Greetings that a member of another incarnation refused.
+    /// Greetings that a member of another incarnation rejected.
     SeparateGreetings,
     /// Writes of workers that were accepted.
     WorkerWrites,
-    /// Forbidden writes of workers that were refused.
+    /// Forbidden writes of workers that were rejected.
     RefusedWorkerWrites,
-    /// Times that a worker went on with another member.
+    /// Times that a worker failed over to another member.
     WorkerFailovers,
     /// Workers that exited because they were removed.
     WorkerRemovals,
@@ -68,7 +68,7 @@ pub enum Class {
     FollowedRecoveries,
     /// Times that a worker without its majority refused to follow a recovered member.
     RejectedRecoveries,
-    /// Times that Deployments were rolled while they had to keep their promises.
+    /// Rollouts during which the strategy's limits were checked.
     Rollouts,
     /// Restarts of a cluster's only member while clients read.
     SingleRestarts,
@@ -86,13 +86,13 @@ pub enum Class {
     CronRuns,
     /// Pods that were evicted.
     Evictions,
-    /// Evictions that a disruption budget refused.
+    /// Evictions that a disruption budget rejected.
     RefusedEvictions,
     /// New objects that took the last share of a quota.
     FullQuotas,
-    /// Custom objects that went after their finalizers.
+    /// Custom objects that were deleted after their finalizers were removed.
     FinalizedObjects,
-    /// Requests that a webhook refused.
+    /// Requests that a webhook rejected.
     WebhookRefusals,
     /// Directories that nodes created for new volumes.
     VolumesCreated,
@@ -102,7 +102,7 @@ pub enum Class {
     UnsyncedRecords,
     /// Volumes that changed their node.
     VolumeMoves,
-    /// Moves that failed or were cancelled.
+    /// Moves that failed or were canceled.
     FailedMoves,
     /// Directories of moved or deleted volumes that nodes removed.
     DirectoriesRemoved,
@@ -128,9 +128,9 @@ pub enum Class {
     KeyReplacements,
     /// Machines that a join token admitted.
     Joins,
-    /// Joins that a listed machine repeated, because it had got no answer.
+    /// Joins that a listed machine repeated because it got no response.
     RepeatedJoins,
-    /// Joins that were refused with a token that had no uses left.
+    /// Joins that were rejected because the token had no uses left.
     UsedUpTokens,
     /// Acknowledged promotions and removals of members.
     RoleChanges,
@@ -226,7 +226,7 @@ impl Totals {
         self.0[class as usize]
     }
 
-    /// It happened so often more.
+    /// Adds to the count of a class.
     pub(crate) fn add(&mut self, class: Class, times: u64) {
         self.0[class as usize] += times;
     }
@@ -238,7 +238,7 @@ impl Totals {
         }
     }
 
-    /// The classes of which there was nothing.
+    /// Returns the names of the classes that never occurred.
     pub fn missing(&self) -> Vec<&'static str> {
         NAMES
             .iter()
@@ -247,7 +247,7 @@ impl Totals {
             .collect()
     }
 
-    /// Both together.
+    /// Returns the sum of both totals.
     #[must_use]
     pub fn plus(mut self, other: &Self) -> Self {
         for (class, _) in NAMES {

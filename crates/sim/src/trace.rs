@@ -26,7 +26,7 @@ impl fmt::Debug for Trace {
 }
 
 impl Trace {
-    /// A trace that keeps `keep` lines; without any a run is faster.
+    /// Creates a trace that keeps the last `keep` lines. A run is faster with none.
     pub(crate) fn keeping(keep: usize) -> Self {
         Self {
             keep,
@@ -36,8 +36,9 @@ impl Trace {
         }
     }
 
-    /// Notes a line at a time.
+    /// Records a line with a timestamp.
     pub(crate) fn note(&mut self, at: Instant, what: fmt::Arguments<'_>) {
+        // Once the trace is full, reuse the buffer of the line that was dropped last.
         let mut line = if self.lines.len() < self.keep {
             String::new()
         } else {
@@ -59,7 +60,7 @@ impl Trace {
         }
     }
 
-    /// Takes bytes into the digest without a line of their own.
+    /// Adds bytes to the digest without recording a line.
     pub(crate) fn bytes(&mut self, bytes: &[u8]) {
         self.digest.update((bytes.len() as u64).to_le_bytes());
         self.digest.update(bytes);

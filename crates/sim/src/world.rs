@@ -1,8 +1,9 @@
-//! The driver: a heap of events under a virtual clock, and the machines that they are for.
+//! The simulator's driver: an event queue under a virtual clock, and the state machines that
+//! receive the events.
 //!
-//! Events of one instant come in the order in which they were made; timers of that instant come
-//! after them. Nothing here decides anything about Kubernetes: inputs go to the machines, and the
-//! world simulates their outputs.
+//! Events at the same instant run in the order in which they were scheduled, followed by that
+//! instant's timers. This module decides nothing about Kubernetes. It passes inputs to the state
+//! machines and simulates their outputs.
 
 mod admin;
 mod controller;
@@ -51,12 +52,12 @@ pub(crate) use worker::Call;
 
 /// The salt that separates the member network's draws from all others.
 const NETWORK: u64 = 0x6e65_7477_6f72_6b00;
-/// The same of deliberate faults.
+/// The salt for the draws of mutations.
 const MUTANT: u64 = 0x6d75_7461_6e74;
-/// When every world begins.
+/// The wall time at which every simulation starts.
 const START: &str = "2026-11-22T10:00:00Z";
-/// The longest that a request, an answer or a watch event is on its way, in microseconds: a home
-/// network's millisecond or two.
+/// The maximum latency of a request, a response or a watch event, in microseconds. A home network
+/// takes a millisecond or two.
 const NETWORK_MICROS_MAX: u64 = 2_000;
 
 /// When an event is due, and its number.
@@ -64,7 +65,7 @@ type EventKey = (Instant, u64);
 
 /// A scheduled event.
 pub(crate) enum Event {
-    /// An input for a member's brain.
+    /// An input for a member's control loop.
     Brain {
         member: usize,
         boot: u64,
@@ -96,7 +97,7 @@ pub(crate) enum Event {
         to: usize,
         bytes: Vec<u8>,
     },
-    /// The state of one member is complete on another, in the start that it was sent to.
+    /// A snapshot has fully arrived. `boot` identifies the run of the receiver that it was sent to.
     State {
         from: usize,
         to: usize,
@@ -109,11 +110,11 @@ pub(crate) enum Event {
     Leave { member: usize, boot: u64 },
     /// A client gives up waiting.
     GiveUp { ticket: crate::history::Ticket },
-    /// A client that follows a resource asks a member.
+    /// A watching client sends a request to a member.
     Follow { follower: usize, attempt: u64 },
-    /// It gives up waiting for an answer.
+    /// A watching client gives up waiting for a response.
     Unfollow { follower: usize, attempt: u64 },
-    /// Its stream has something to tell, if only the time.
+    /// A watch stream wakes up, if only to send a bookmark.
     Watch { follower: usize, attempt: u64 },
     /// A watching client receives frames.
     Frames {
@@ -128,23 +129,23 @@ pub(crate) enum Event {
     Reconnect { node: String },
     /// A request reaches the API server.
     Arrive(Box<Flow>),
-    /// A request goes on.
+    /// A request resumes.
     Resume { flow: u64, waited: Waited },
-    /// A request has waited long enough. `is_work`: it waits for a revision, so no other event is
-    /// under way for it.
+    /// A request's wait times out. `is_work` is set if it waits for a revision, in which case no
+    /// other event is in flight for it.
     Deadline { flow: u64, is_work: bool },
-    /// A paused member goes on with the inputs that came meanwhile.
+    /// A paused member continues with the inputs that arrived in the meantime.
     Unpause {
         member: usize,
         boot: u64,
         is_work: bool,
     },
-    /// A node's agent is answered.
+    /// A node's agent gets a response.
     Answer {
         to: node::Requester,
         response: Response,
     },
-    /// An event of a node's runtime; `later`: it is a timer, not work in flight.
+    /// An event from a node's runtime. `later` marks a timer, as opposed to work in flight.
     Runtime {
         node: String,
         power: u64,
@@ -165,7 +166,7 @@ pub(crate) enum Event {
 }
 
 impl Event {
-    /// Whether it is work under way, and not a timer.
+    /// Whether this event is work in flight rather than a timer.
     fn is_work(&self) -> bool {
         if let Self::Deadline { is_work, .. } | Self::Unpause { is_work, .. } = self {
             return *is_work;
@@ -181,7 +182,8 @@ impl Event {
             self,
             Self::Follow { .. } | Self::Unfollow { .. } | Self::Watch { .. } | Self::Frames { .. }
         );
-        // Members and workers always talk.
+        // Members and workers exchange messages all the time, so counting those would keep the
+        // cluster from ever being idle.
         !timer
             && !follows
             && !matches!(
@@ -193,7 +195,7 @@ impl Event {
             )
     }
 
-    /// The queue in which it waits while its member is paused.
+    /// The queue in which this event waits while its member is paused.
     fn priority(&self) -> Priority {
         match self {
             Self::Brain { input, .. } => input.priority(),
@@ -206,7 +208,7 @@ impl Event {
         }
     }
 
-    /// The member whose process it happens in.
+    /// The member whose process handles this event.
     fn member(&self) -> Option<usize> {
         match self {
             Self::Brain { member, .. }
@@ -331,17 +333,17 @@ impl fmt::Debug for Event {
     }
 }
 
-/// How a world is set up.
+/// The configuration of a simulation.
 #[derive(Clone, Debug)]
 pub(crate) struct Settings {
     pub(crate) seed: u64,
     pub(crate) members: usize,
-    /// After how many bytes of log a snapshot is made, and how many entries stay behind it.
+    /// The log size that triggers a snapshot, and the number of entries kept after it.
     pub(crate) snapshot_after: usize,
     pub(crate) tail: u64,
-    /// The state's bounds.
+    /// The store's limits.
     pub(crate) store: StoreOptions,
-    /// The shortest and longest write of a member's disk.
+    /// The minimum and maximum write latency of a member's disk.
     pub(crate) disk: (Duration, Duration),
     /// How many of the last events are printed when a run fails.
     pub(crate) trace_lines: usize,
@@ -349,7 +351,7 @@ pub(crate) struct Settings {
     pub(crate) mutation: Option<Mutation>,
 }
 
-/// Everything there is.
+/// The whole state of a simulation.
 #[derive(Debug)]
 pub(crate) struct World {
     pub(crate) now: Now,
@@ -377,7 +379,7 @@ pub(crate) struct World {
     mutant: Rng,
     events: BTreeMap<EventKey, Event>,
     next_event: u64,
-    /// How many of the events are work under way.
+    /// How many of the scheduled events are work in flight.
     work: usize,
     timers: DelayQueue<node::Host>,
     flows: BTreeMap<u64, request::Running>,
@@ -389,7 +391,7 @@ pub(crate) struct World {
 }
 
 impl World {
-    /// A world with members and nothing else.
+    /// Creates a simulation with only its members.
     pub(crate) fn new(settings: Settings) -> Self {
         let Settings {
             seed,
@@ -448,7 +450,7 @@ impl World {
         world
     }
 
-    /// A member that is in no group yet; it does not run.
+    /// Adds a stopped member that is not in any group yet.
     pub(crate) fn add_member(&mut self, id: MemberId) -> usize {
         let rng = self.rng.fork();
         self.members
@@ -456,7 +458,7 @@ impl World {
         self.members.len() - 1
     }
 
-    /// Whether this is deliberately wrong.
+    /// Whether this mutation is active.
     fn is_wrong(&self, mutation: Mutation) -> bool {
         self.settings.mutation == Some(mutation)
     }
@@ -494,7 +496,7 @@ impl World {
         (0..self.members.len()).filter(leads).max_by_key(term)
     }
 
-    /// How a control plane of this world is set up.
+    /// Returns the options for a simulated control plane.
     fn plane_options(&self, id: MemberId, voters: Vec<MemberId>, seed: u64) -> ControlPlaneOptions {
         let Settings {
             snapshot_after,
@@ -523,7 +525,7 @@ impl World {
         &self.seen
     }
 
-    /// Makes something happen after a time.
+    /// Schedules an event after a delay.
     pub(crate) fn schedule(&mut self, after: Duration, event: Event) {
         self.schedule_at(self.now.mono + after, event);
     }
@@ -532,7 +534,7 @@ impl World {
         self.schedule_keyed(at, event);
     }
 
-    /// The same for an event that may be cancelled.
+    /// Schedules an event, and returns a key that can cancel it.
     fn schedule_keyed(&mut self, at: Instant, event: Event) -> EventKey {
         let key = (at, self.next_event);
         self.work += usize::from(event.is_work());
@@ -549,12 +551,12 @@ impl World {
         );
     }
 
-    /// How long something is on its way this time.
+    /// Draws a network latency.
     fn travel(&mut self) -> Duration {
         Duration::from_micros(self.rng.below(NETWORK_MICROS_MAX))
     }
 
-    /// Whether nothing is under way: only timers remain.
+    /// Whether no work is in flight, so that only timers remain.
     pub(crate) fn is_idle(&self) -> bool {
         self.work == 0 && self.next_due().is_none_or(|due| due > self.now.mono)
     }
@@ -571,12 +573,12 @@ impl World {
         due.map(|due| due.max(self.now.mono))
     }
 
-    /// Lets time pass to an instant at which nothing happens.
+    /// Advances the clock without running any events.
     pub(crate) fn pass_to(&mut self, at: Instant) {
         self.now = self.now.after(at.saturating_since(self.now.mono));
     }
 
-    /// Sets the wall clock of all members and nodes, so far ahead of the time that has passed.
+    /// Sets the wall clock of all members and nodes this far ahead of the elapsed time.
     pub(crate) fn set_wall_clock(&mut self, ahead: Duration) {
         let start = Timestamp::parse(START).expect("a constant");
         self.now.wall = start + self.now.mono.saturating_since(Instant::ZERO) + ahead;
@@ -638,6 +640,7 @@ impl World {
                 boot,
                 input,
             } => {
+                // Drop inputs that were meant for an earlier run of the member.
                 if boot == self.members[member].boot {
                     self.step_member(member, input);
                 }
@@ -742,7 +745,7 @@ impl World {
         }
     }
 
-    /// The cluster has moved on.
+    /// Records a newer cluster state, and checks the invariants against its changes.
     fn saw(&mut self, view: View) {
         let before = self.seen.revision();
         let (changes, missed) = changes_since(&view, &self.seen);
@@ -773,7 +776,7 @@ impl World {
         }
     }
 
-    /// Looks at whether the members agree, after a step of one of them.
+    /// Checks that a member agrees with the others after one of its steps.
     fn agree(&mut self, m: usize) {
         let member = &self.members[m];
         let Some(plane) = member.plane() else { return };
@@ -787,8 +790,8 @@ impl World {
             None => Some(self.agreement.whole(id, view)),
             Some(before) if before.revision() != view.revision() => {
                 let (changes, missed) = changes_since(view, before);
-                // Without the changes of one resource, a transaction over several would look like
-                // another one.
+                // If one resource's changes are missing, a transaction that spans several would
+                // hash differently.
                 Some(if missed {
                     self.agreement.whole(id, view)
                 } else {

@@ -1,4 +1,4 @@
-//! The program: its output, and that a seed is the same run in any process.
+//! Tests the binary's output, and that a seed gives the same run in any process.
 
 #![expect(clippy::disallowed_types, reason = "it is a program that is tested")]
 
@@ -11,8 +11,7 @@ fn run(arguments: &[&str]) -> Output {
         .expect("the program runs")
 }
 
-/// The digest in it is that of every event, of every byte that was stored, and of all container
-/// output.
+/// The printed digest covers every event, every stored byte and all container output.
 #[test]
 fn a_seed_is_the_same_run_in_two_processes() {
     for seed in ["5", "8"] {

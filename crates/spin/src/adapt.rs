@@ -1,4 +1,4 @@
-//! Converts the programs that Spin runs and the runtime cannot link as they are.
+//! Converts programs that Spin can run, but that the runtime cannot link unchanged.
 
 use wasi_preview1_component_adapter_provider::{
     WASI_SNAPSHOT_PREVIEW1_ADAPTER_NAME, WASI_SNAPSHOT_PREVIEW1_REACTOR_ADAPTER,
@@ -6,11 +6,11 @@ use wasi_preview1_component_adapter_provider::{
 use wasmparser::{Parser, Payload};
 use wit_component::ComponentEncoder;
 
-/// The last prerelease of WASI 0.3, which the SDKs of Spin 4.0 use. The release has the same types
-/// and functions.
+/// The last prerelease of WASI 0.3, which the Spin 4.0 SDKs use. The final release has the same
+/// types and functions.
 const PRERELEASE: &str = "@0.3.0-rc-2026-03-15";
 
-/// The program for the runtime; `None`: it needs no change, or is malformed.
+/// Converts a program for the runtime. Returns `None` if it needs no change, or is malformed.
 pub(crate) fn adapt(program: &[u8]) -> Option<Vec<u8>> {
     if Parser::is_component(program) {
         released(program)
@@ -19,8 +19,8 @@ pub(crate) fn adapt(program: &[u8]) -> Option<Vec<u8>> {
     }
 }
 
-/// Makes a component of a core module, as Spin does before a push. The SDKs write the module's WIT
-/// into a custom section.
+/// Turns a core module into a component, as Spin does before a push. The SDKs store the module's
+/// WIT in a custom section.
 pub(crate) fn componentized(program: Vec<u8>) -> Result<Vec<u8>, String> {
     if !Parser::is_core_wasm(&program) {
         return Ok(program);
@@ -43,8 +43,9 @@ pub(crate) fn componentized(program: Vec<u8>) -> Result<Vec<u8>, String> {
         .map_err(|error| format!("cannot make a component of it: {error:#}"))
 }
 
-/// Turns the prerelease in a component's own imports and exports into build metadata, which no
-/// comparison of versions reads. Every name keeps its length, so nothing else in the binary moves.
+/// Turns the prerelease suffix of a component's top-level imports and exports into build metadata,
+/// which version comparisons ignore. Every name keeps its length, so nothing else in the binary
+/// moves.
 fn released(component: &[u8]) -> Option<Vec<u8>> {
     let mut depth = 0_u32;
     let mut names = Vec::new();
@@ -68,7 +69,7 @@ fn released(component: &[u8]) -> Option<Vec<u8>> {
     names.retain(|name| name.starts_with("wasi:") && name.ends_with(PRERELEASE));
     let mut changed = (!names.is_empty()).then(|| component.to_vec())?;
     for name in names {
-        // Each name is a slice of the component.
+        // Each name borrows from `component`, so its address gives its offset.
         let end = name.as_ptr().addr() - component.as_ptr().addr() + name.len();
         changed[end - PRERELEASE.len() + "@0.3.0".len()] = b'+';
     }

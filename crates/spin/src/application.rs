@@ -1,5 +1,5 @@
-//! The format of Spin's applications: from a locked application and its container to components and
-//! a router.
+//! The Spin application format. It turns a locked application and its container's settings into
+//! components and a router.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _, Write as _};
@@ -15,23 +15,23 @@ use crate::locked::{self, Content, Locked};
 use crate::router::{self, Routes, SpinRouter};
 use crate::settings::{RUNTIME_CONFIG, Settings, Variables};
 
-/// The most bytes of all components' files. Each level of each path counts as a block, which bounds
-/// the number of folders.
+/// The limit on the total size of all components' files, in bytes. Each level of each path counts
+/// as one block, which also limits the number of directories.
 const FILES_BYTES_MAX: u64 = 4 << 30;
 const BLOCK_BYTES: u64 = 4_096;
-/// The most levels of a file's path.
+/// The maximum depth of a file's path.
 const LEVELS_MAX: usize = 64;
-/// The mounts that Spin's operator and Kubernetes add to a pod unasked.
+/// The mounts that Spin's operator and Kubernetes add to a pod automatically.
 const EXPECTED_MOUNTS: [&str; 3] = [
     RUNTIME_CONFIG,
     "/etc/ssl/certs/ca-certificates.crt",
     "/var/run/secrets/kubernetes.io/serviceaccount",
 ];
 
-/// Spin's applications, for `ClusterBuilder::application_format`: the artifacts of
+/// The Spin application format, for `ClusterBuilder::application_format`. It runs the artifacts of
 /// `spin registry push` and the images of [`crate::pack`].
 ///
-/// Nodes with this format take the RuntimeClass handler `spin`. Most components also need
+/// Nodes with this format accept the RuntimeClass handler `spin`. Most components also need
 /// [`crate::interfaces`].
 #[derive(Clone, Copy, Debug)]
 pub struct Spin;
@@ -98,7 +98,7 @@ impl ApplicationFormat for Spin {
 struct Loader<'a> {
     source: &'a ApplicationSource<'a>,
     variables: Variables,
-    /// The bytes that further files may have.
+    /// The bytes remaining for further files.
     room: u64,
 }
 
@@ -119,7 +119,7 @@ impl Loader<'_> {
             .iter()
             .map(|(name, template)| Ok((name.clone(), self.variables.fill(template)?)));
         let variables = variables.collect::<Result<_, String>>()?;
-        // The runtime reports a program that it cannot read.
+        // Read errors are ignored here, because the runtime reports a program that it cannot read.
         let mut head = [0; 8];
         if (self.source.content)(&locked.source.digest).is_some_and(|path| {
             File::open(path)
@@ -147,8 +147,8 @@ impl Loader<'_> {
         Ok((component, hosts))
     }
 
-    /// Makes a file below a root. It never opens an existing one, which may be a link to the
-    /// image's own.
+    /// Creates a file under `root`. It never opens an existing file, which could be a hard link to
+    /// the image's own copy.
     fn place(&mut self, root: &Path, file: &Content) -> io::Result<()> {
         let path = inside(&file.path)?;
         let levels = file.path.split('/').count() as u64;
@@ -178,7 +178,7 @@ impl Loader<'_> {
         fs::create_dir_all(place.parent().unwrap_or(root))?;
         match inline {
             Some(bytes) => File::create_new(place)?.write_all(&bytes),
-            // Guests only read their files, so a link will do where the file system has them.
+            // Guests only read their files, so use a hard link if the file system supports it.
             None => fs::hard_link(stored()?, &place).or_else(|_| {
                 io::copy(&mut File::open(stored()?)?, &mut File::create_new(&place)?).map(drop)
             }),
@@ -186,7 +186,7 @@ impl Loader<'_> {
     }
 }
 
-/// A file's path, if it stays below its root.
+/// Validates that a file's path stays inside its root.
 pub(crate) fn inside(path: &str) -> io::Result<PathBuf> {
     Path::new(path)
         .iter()

@@ -1,4 +1,5 @@
-//! An open bucket with the operations that all versions share, and the linking of its methods.
+//! An open bucket, with the operations that all versions share, and helpers for linking its
+//! methods.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,17 +12,19 @@ use wasmtime::component::{
     ComponentNamedList, Lift, LinkerInstance, Lower, Resource, ResourceType,
 };
 
-/// The bytes of keys and values that the host holds for a container's handles and concurrent calls.
-/// A guest may have thousands of each.
+/// The maximum bytes of keys and values that the host holds for a container's handles and
+/// concurrent calls. A guest may have thousands of each.
 const HELD_BYTES_MAX: usize = 16 << 20;
-/// The pages that one list of all keys reads. A server decides when its pages end.
+/// The maximum number of pages read when listing all keys, since otherwise only the server decides
+/// when the pages end.
 const PAGES_MAX: usize = 10_000;
-/// The memory of a key in a list, beside its bytes.
+/// The memory overhead of each key in a list.
 const KEY_OVERHEAD_BYTES: usize = 64;
 
 pub(crate) type Outcome<T> = Result<T, KeyValueError>;
 
-/// A container's room in the host's memory. Each `Interface` needs a type of its own.
+/// A container's budget of host memory. The parameter exists because each `Interface` needs its own
+/// state type.
 pub(crate) struct Budget<const IS_CONCURRENT: bool>(Arc<Semaphore>);
 
 impl<const C: bool> Budget<C> {
@@ -38,7 +41,7 @@ pub(crate) struct Bucket {
     budget: Arc<Semaphore>,
 }
 
-/// All keys of a bucket, with their room.
+/// All keys of a bucket, with the budget that they occupy.
 pub(crate) struct Keys {
     pub(crate) keys: BTreeSet<String>,
     _room: OwnedSemaphorePermit,
@@ -54,7 +57,7 @@ impl Bucket {
         }
     }
 
-    /// Takes room for bytes that the host keeps, until the result is dropped.
+    /// Reserves budget for bytes that the host holds, until the returned permit is dropped.
     pub(crate) fn hold(&self, bytes: usize) -> Outcome<OwnedSemaphorePermit> {
         let room = u32::try_from(bytes)
             .ok()
@@ -121,7 +124,8 @@ impl Bucket {
     }
 }
 
-/// One WIT interface of the key-value store, while its functions are linked. `E` is its error.
+/// A helper for linking the functions of one key-value WIT interface. `E` is the interface's error
+/// type.
 pub(crate) struct Functions<'a, const C: bool, E> {
     pub(crate) instance: LinkerInstance<'a, Guest>,
     pub(crate) caller: Getter<Budget<C>>,
@@ -175,7 +179,8 @@ impl<const C: bool, E: Lower + 'static> Functions<'_, C, E> {
         )
     }
 
-    /// Links a function whose first parameter is a bucket. `split` parts that from the others.
+    /// Links a function whose first parameter is a bucket. `split` separates the bucket from the
+    /// other parameters.
     pub(crate) fn method<P, A, R, F>(
         &mut self,
         name: &str,

@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use ipnet::IpNet;
 
-/// The most entries of a component. Each request is compared with all of them.
+/// The maximum number of entries per component, since each request is checked against all of them.
 const HOSTS_MAX: usize = 256;
 
 /// The hosts that a component may call.
@@ -14,7 +14,7 @@ pub(crate) struct Hosts(Vec<Entry>);
 
 #[derive(Debug)]
 struct Entry {
-    /// `*` stands for all.
+    /// `*` matches any scheme.
     scheme: String,
     host: Host,
     ports: Range<u32>,
@@ -26,16 +26,17 @@ enum Host {
     /// The component's own application.
     Own,
     Name(String),
-    /// The names below a domain. The text begins with a dot.
+    /// Any subdomain of a domain. The string starts with a dot.
     Below(String),
     Network(IpNet),
 }
 
 impl Hosts {
-    /// Reads entries whose templates are filled in. As in Spin, an empty variable leaves its entry
-    /// out.
+    /// Parses entries whose templates have been filled in. As in Spin, an entry is skipped if its
+    /// variable is empty.
     ///
-    /// The error has the index of a malformed entry and not its text, which may hold a secret.
+    /// The error gives the index of a malformed entry rather than its text, which may contain a
+    /// secret.
     pub(crate) fn parse(entries: &[String]) -> Result<Self, String> {
         if entries.len() > HOSTS_MAX {
             return Err(format!(
@@ -64,13 +65,14 @@ impl Hosts {
             .any(|entry| entry.host.has(&name, address))
     }
 
-    /// Whether it may send requests to its own application.
+    /// Whether the component may send requests to its own application.
     pub(crate) fn allow_own(&self) -> bool {
         self.with(&["http", "https"])
             .any(|entry| matches!(entry.host, Host::Any | Host::Own))
     }
 
-    /// Whether it may look a name up for a socket. Any name may lead into an allowed network.
+    /// Whether the component may look up a name for a socket. If a network is allowed, so is every
+    /// name, because any name could resolve into it.
     pub(crate) fn allow_lookup(&self, name: &str) -> bool {
         let name = name.to_ascii_lowercase();
         self.with(&["tcp", "udp"])
@@ -89,7 +91,7 @@ impl Entry {
         let text = text.trim().to_ascii_lowercase();
         let (scheme, rest) = text.split_once("://")?;
         let rest = rest.strip_suffix('/').unwrap_or(rest);
-        // An IPv6 address has colons of its own.
+        // Try the whole string as a host first, because an IPv6 address contains colons too.
         let (host, port) = match Host::parse(rest) {
             Some(host) => (host, ""),
             None => rest

@@ -1,10 +1,10 @@
-//! Spin's applications, and the key-value store and the configuration under the names that the SDKs
-//! of Spin and wasmCloud import.
+//! Support for Spin applications, and for the key-value store and configuration under the interface
+//! names that the Spin and wasmCloud SDKs import.
 //!
-//! The interfaces are adapters on Coracle's public mechanism: they keep no data, and reach only the
-//! calling container's buckets and environment. The binary has all of this. A program that embeds
-//! Coracle gives each of [`interfaces`] to `ClusterBuilder::interface`, and [`Spin`] to
-//! `ClusterBuilder::application_format`. [`pack`] makes an image of a `spin.toml`.
+//! The interfaces are adapters built on Coracle's public API. They store no data, and can access
+//! only the calling container's buckets and environment. The `coracle` binary includes all of this.
+//! A program that embeds Coracle passes each of [`interfaces`] to `ClusterBuilder::interface`, and
+//! [`Spin`] to `ClusterBuilder::application_format`. [`pack`] builds an image from a `spin.toml`.
 
 mod adapt;
 mod application;
@@ -31,7 +31,7 @@ type Single = Budget<false>;
 /// calls.
 type Concurrent = Budget<true>;
 
-/// The interfaces, which every pod may import.
+/// Returns the following interfaces, which every pod may import:
 ///
 /// - `fermyon:spin/key-value@2.0.0` and `spin:key-value/key-value@3.0.0`
 /// - `fermyon:spin/variables@2.0.0` and `spin:variables/variables@3.0.0`

@@ -1,12 +1,12 @@
-//! A locked application: the description that `spin registry push` publishes, and the parts of it
-//! that Coracle runs.
+//! Parses a locked application, which is the description that `spin registry push` publishes, and
+//! selects the parts that Coracle can run.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Deserialize;
 use serde_json::Value;
 
-/// The media type of the layer with a locked application.
+/// The media type of the layer that contains a locked application.
 pub(crate) const MEDIA_TYPE: &str = "application/vnd.fermyon.spin.application.v1+config";
 
 type Requirements = BTreeMap<String, Value>;
@@ -28,7 +28,7 @@ pub(crate) struct Locked {
 
 #[derive(Debug, Deserialize)]
 pub(crate) struct Variable {
-    /// `None`: the variable is required.
+    /// `None` if the variable is required.
     pub(crate) default: Option<String>,
 }
 
@@ -52,7 +52,7 @@ pub(crate) struct Component {
     pub(crate) env: BTreeMap<String, String>,
     #[serde(default)]
     pub(crate) files: Vec<Content>,
-    /// The templates of its variables.
+    /// The templates for the component's variables.
     #[serde(default)]
     pub(crate) config: BTreeMap<String, String>,
     #[serde(default)]
@@ -72,13 +72,13 @@ pub(crate) struct Metadata {
     ai_models: Vec<String>,
 }
 
-/// A program, or a file with its path below the component's root.
+/// A program, or a file with its path relative to the component's root.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct Content {
     pub(crate) path: String,
     pub(crate) digest: String,
-    /// The bytes of a small file, in Base64 without padding. Such a file has no layer.
+    /// The contents of a small file, in unpadded Base64. Such a file has no layer.
     pub(crate) inline: Option<String>,
 }
 
@@ -137,8 +137,8 @@ impl Locked {
         Ok(locked)
     }
 
-    /// What runs of the application, or of its `retained` components. Adds a sentence to `ignored`
-    /// for each other part.
+    /// Selects the parts of the application that will run, restricted to the `retained` components
+    /// if given. Adds a message to `ignored` for each unsupported part.
     pub(crate) fn served(
         &self,
         retained: Option<&[&str]>,
@@ -156,6 +156,7 @@ impl Locked {
                 .ok_or_else(|| format!("it has no component {id:?}"))
         };
         let retained: Option<BTreeSet<&str>> = retained.map(|ids| ids.iter().copied().collect());
+        // Fail on an unknown name, rather than silently retaining nothing.
         retained
             .iter()
             .flatten()
@@ -235,7 +236,8 @@ impl Locked {
     }
 }
 
-/// Middleware needs nothing of the host once it is composed into its component.
+/// Rejects required host features that Coracle lacks. Middleware is accepted, because it needs
+/// nothing from the host once it is composed into its component.
 fn check_requirements(requirements: &Requirements) -> Result<(), String> {
     let is_met = |name: &str, need: &Value| {
         matches!(name, "local_service_chaining" | "middleware") || need == "optional"

@@ -1,5 +1,5 @@
-//! Makes an image of a `spin.toml`, as `spin registry push` does. It builds, composes and downloads
-//! nothing.
+//! Builds an image from a `spin.toml`, as `spin registry push` does. It does not compile, compose
+//! or download anything.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -16,19 +16,20 @@ use crate::application::inside;
 use crate::locked::{self, Locked};
 use crate::router::Routes;
 
-/// The most bytes of the programs and files. A node imports no larger archive.
+/// The limit on the total size of the programs and files, in bytes. A node does not import a larger
+/// archive.
 const PACKED_BYTES_MAX: u64 = 256 << 20;
 
-/// An application as an image.
+/// An application that has been packed into an image.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Packed {
     /// The application's name.
     pub name: String,
-    /// A tar archive in the OCI image layout, for an import. The same manifest and files give the
-    /// same bytes.
+    /// A tar archive in the OCI image layout, ready to import. The same manifest and files always
+    /// give the same bytes.
     pub archive: Vec<u8>,
-    /// A sentence for each part of the application that has no effect.
+    /// A message for each part of the application that has no effect.
     pub ignored: Vec<String>,
 }
 
@@ -62,7 +63,7 @@ struct Component {
     others: BTreeMap<String, Value>,
 }
 
-/// The keys of a component that matter only to Spin's tools, or only beside dependencies.
+/// The component keys that matter only to Spin's tools, or only in combination with dependencies.
 const FOR_TOOLS: [&str; 6] = [
     "build",
     "dependencies_inherit_configuration",
@@ -82,17 +83,20 @@ enum Files {
     Placed { source: String, destination: String },
 }
 
-/// Reads a manifest of version 2, with the built programs and the files that it names.
+/// Packs a version 2 manifest into an image, together with the built programs and the files that it
+/// names.
 ///
 /// # Errors
 ///
-/// A sentence, when a file cannot be read, the manifest is malformed, or Coracle cannot run the
+/// Returns a message if a file cannot be read, the manifest is malformed, or Coracle cannot run the
 /// application.
 pub fn pack(manifest: &Path) -> Result<Packed, String> {
     let text = fs::read_to_string(manifest).map_err(|error| error.to_string())?;
     let table: toml::Table = text
         .parse()
         .map_err(|error: toml::de::Error| error.to_string())?;
+    // Check the version first, so that an old manifest gets a helpful error rather than a schema
+    // error.
     if table
         .get("spin_manifest_version")
         .and_then(toml::Value::as_integer)
@@ -121,6 +125,7 @@ pub fn pack(manifest: &Path) -> Result<Packed, String> {
     {
         let id = config.remove("id");
         let dependencies = config.remove("dependencies").unwrap_or_else(|| json!({}));
+        // A locked application refers to components by ID, so give an inline component one.
         if let Some(inline) = config
             .get_mut("component")
             .filter(|component| component.is_object())
@@ -164,6 +169,7 @@ pub fn pack(manifest: &Path) -> Result<Packed, String> {
     });
     let description = description.to_string().into_bytes();
     let mut ignored = Vec::new();
+    // Load the description as a node would, to report problems now rather than when the pod starts.
     Routes::new(
         &Locked::parse(&description)?.served(None, &mut ignored)?,
         &mut ignored,
@@ -188,7 +194,7 @@ fn path_of_folder(manifest: &Path) -> io::Result<PathBuf> {
     Ok(path)
 }
 
-/// The contents so far, by digest.
+/// Collects the image's contents, by digest.
 struct Packer {
     root: PathBuf,
     programs: BTreeMap<String, Vec<u8>>,
@@ -197,7 +203,7 @@ struct Packer {
 }
 
 impl Packer {
-    /// A component as a locked application has it.
+    /// Converts a component to its form in a locked application.
     fn component(&mut self, id: &str, component: &Component) -> Result<Value, String> {
         let is_unknown = |(key, value): &(&String, &Value)| {
             !FOR_TOOLS.contains(&key.as_str()) && **value != json!([])
@@ -245,7 +251,8 @@ impl Packer {
         }))
     }
 
-    /// The files of one entry, each with its path below the component's root.
+    /// Expands one `files` entry into source paths, each with its destination relative to the
+    /// component's root.
     fn matches(
         &self,
         entry: &Files,
@@ -286,7 +293,7 @@ impl Packer {
         Ok(files)
     }
 
-    /// Keeps a file's contents, and returns their digest.
+    /// Adds a file's contents to the image, and returns their digest.
     fn read(&mut self, path: &Path, is_program: bool) -> Result<String, String> {
         let failed = |error: io::Error| format!("cannot read {}: {error}", path.display());
         let full = || format!("the programs and files may have at most {PACKED_BYTES_MAX} bytes");
@@ -304,13 +311,14 @@ impl Packer {
         } else {
             &mut self.files
         };
+        // Identical contents are stored once, so they count toward the limit only once.
         if kept.insert(digest.clone(), bytes).is_none() {
             self.room = room;
         }
         Ok(digest)
     }
 
-    /// The files are one layer, so that their number does not matter.
+    /// Builds the archive. All files share one layer, so that their number does not matter.
     fn archive(self, description: &[u8]) -> io::Result<Vec<u8>> {
         let mut files = tar::Builder::new(Vec::new());
         self.files.into_iter().try_for_each(|(digest, bytes)| {
@@ -376,7 +384,7 @@ fn append(archive: &mut tar::Builder<Vec<u8>>, name: &str, bytes: &[u8]) -> io::
 mod tests {
     use super::*;
 
-    /// Packs an application with the component `a` behind one route. `more` continues the
+    /// Packs an application with the component `a` behind one route. `more` is appended to the
     /// component's table.
     fn packed(more: &str) -> Result<Packed, String> {
         let folder = tempfile::tempdir().unwrap();

@@ -1,5 +1,5 @@
-//! Routes requests as Spin's HTTP trigger does: those of clients, and those of components to their
-//! own application.
+//! Routes requests as Spin's HTTP trigger does, both from clients and from components to their own
+//! application.
 
 use std::net::{Ipv4Addr, SocketAddr};
 
@@ -14,11 +14,12 @@ use serde_json::{Value, json};
 use crate::hosts::{Hosts, default_port};
 use crate::locked::{HttpTrigger, Served, StaticResponse};
 
-/// The paths that the router answers itself.
+/// The prefix of the paths that the router handles itself.
 const WELL_KNOWN: &str = "/.well-known/spin/";
-/// The end of the host names by which components call each other.
+/// The suffix of the host names by which components call each other.
 const INTERNAL: &str = ".spin.internal";
-/// The most routes, and the most bytes of one. A request may be compared with all of them.
+/// The limits on the number of routes and on the length of each, since a request may be compared
+/// with all of them.
 const ROUTES_MAX: usize = 1_024;
 const ROUTE_BYTES_MAX: usize = 1_024;
 
@@ -28,9 +29,9 @@ pub(crate) struct Routes(Vec<Rule>);
 
 #[derive(Debug)]
 struct Rule {
-    /// The route as the manifest has it.
+    /// The route as written in the manifest.
     raw: String,
-    /// The same with a leading `/` and without a final one.
+    /// The route with a leading `/` and without a trailing one.
     normal: String,
     segments: Vec<Segment>,
     target: Target,
@@ -39,9 +40,9 @@ struct Rule {
 #[derive(Debug)]
 enum Segment {
     Exact(String),
-    /// Any one segment, which a component gets in this header.
+    /// Any single segment, which is passed to the component in this header.
     Named(HeaderName),
-    /// All further segments, or none.
+    /// All remaining segments, if any.
     Rest,
 }
 
@@ -65,12 +66,12 @@ pub(crate) struct SpinRouter {
     pub(crate) components: Vec<(String, Hosts)>,
     /// The application's metadata.
     pub(crate) info: Bytes,
-    /// The port in the address of a request to the own application.
+    /// The port used in the URL of a component's request to its own application.
     pub(crate) port: u16,
 }
 
 impl Routes {
-    /// Adds a sentence to `ignored` for each route that gets no request.
+    /// Builds the routes, and adds a message to `ignored` for each one that can never match.
     pub(crate) fn new(served: &Served<'_>, ignored: &mut Vec<String>) -> Result<Self, String> {
         if served.triggers.len() > ROUTES_MAX {
             return Err(format!("it may have at most {ROUTES_MAX} routes"));
@@ -99,8 +100,8 @@ impl Routes {
                 rules.push(rule);
             }
         }
-        // The first segment that differs in its kind decides. A route comes before its own
-        // continuation by a wildcard.
+        // At the first segment where two routes differ in kind, the more specific one wins. A route
+        // also sorts before the same route followed by a wildcard.
         rules
             .sort_by_cached_key(|rule| rule.segments.iter().map(Segment::rank).collect::<Vec<_>>());
         Ok(Self(rules))
@@ -118,7 +119,7 @@ impl Segment {
 }
 
 impl Rule {
-    /// The error continues a sentence about the route.
+    /// The error is phrased to follow "the route X".
     fn new(trigger: &HttpTrigger, served: &Served<'_>) -> Result<Self, String> {
         let raw = trigger
             .route
@@ -208,7 +209,7 @@ fn prepared(response: &StaticResponse) -> http::Result<Response<Bytes>> {
     builder.body(response.body.clone().unwrap_or_default().into())
 }
 
-/// The answer of `/.well-known/spin/info`.
+/// Builds the response body for `/.well-known/spin/info`.
 pub(crate) fn info(metadata: &Value) -> Bytes {
     json!({"name": metadata["name"], "version": metadata["version"]})
         .to_string()
@@ -222,7 +223,8 @@ impl Router for SpinRouter {
             .get(HOST)
             .map(|host| Authority::try_from(host.as_bytes()).ok());
         let named = of_header.iter().flatten().chain(request.uri.authority());
-        // A component may trust that only its own application calls it under such a name.
+        // Reject internal host names from clients, because a component may trust that only its own
+        // application can call it under such a name.
         if of_header == Some(None)
             || named
                 .clone()
@@ -272,6 +274,8 @@ impl Router for SpinRouter {
         let (own, hosts) = &self.components[component];
         let scheme = request.uri.scheme_str().unwrap_or("http");
         let host = request.uri.host().unwrap_or_default();
+        // A request without a host, or to `self.alt`, is routed like a client's request to this
+        // application.
         if matches!(host, "" | "self.alt") {
             if !hosts.allow_own() {
                 return Err(refusal(own, "http://self"));
@@ -341,7 +345,7 @@ fn refusal(component: &str, what: &str) -> String {
     format!("allowed_outbound_hosts of the component {component} does not allow {what}")
 }
 
-/// The component that a host names.
+/// Returns the component name in a `*.spin.internal` host.
 fn internal_name(host: &str) -> Option<String> {
     host.to_ascii_lowercase()
         .trim_end_matches('.')
@@ -360,7 +364,7 @@ fn answer(status: StatusCode, body: Bytes) -> Route {
 }
 
 /// Adds the headers that tell a component about its route. `rest` is the part of the path that a
-/// final wildcard matched.
+/// trailing wildcard matched.
 fn describe(request: &mut Parts, (raw, normal): (&str, &str), rest: &str, client: SocketAddr) {
     let of_header = || request.headers.get(HOST)?.to_str().ok();
     let host = request
@@ -386,11 +390,12 @@ fn describe(request: &mut Parts, (raw, normal): (&str, &str), rest: &str, client
     }
 }
 
-/// Replaces a header. The sender's own value goes even if the new one cannot stand in a header.
+/// Replaces a header. The sender's value is removed even if the new one is invalid, so that it
+/// cannot be spoofed.
 fn set(request: &mut Parts, name: HeaderName, value: &str) {
     request.headers.remove(&name);
     if let Ok(value) = HeaderValue::try_from(value) {
-        // A guest can fill the map, and then its request has no room for more.
+        // `insert` would panic if a guest has filled the header map to its maximum size.
         let _ = request.headers.try_insert(name, value);
     }
 }

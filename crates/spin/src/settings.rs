@@ -9,18 +9,19 @@ use crate::variables::PREFIX;
 
 /// Where Spin's shim for containerd looks for the runtime configuration.
 pub(crate) const RUNTIME_CONFIG: &str = "/runtime-config.toml";
-/// The port of that shim.
+/// That shim's default port.
 const DEFAULT_PORT: u16 = 80;
-/// The most bytes of all filled-in templates of an application. A template can repeat a long value.
+/// The limit on the total size of an application's filled-in templates, in bytes, since a template
+/// can repeat a long value.
 const FILLED_BYTES_MAX: usize = 4 << 20;
-/// The most providers of variables. Each variable is looked for in all of them.
+/// The maximum number of variable providers, since each variable is looked up in all of them.
 const PROVIDERS_MAX: usize = 16;
 
-/// A container's settings. It has no `Debug`, because the values may be of Secrets.
+/// A container's settings. This type does not implement `Debug`, because the values may come from
+/// Secrets.
 pub(crate) struct Settings<'a> {
     env: BTreeMap<&'a str, &'a str>,
-    /// The starts of the names of variables in the environment. The first one that has a value
-    /// counts.
+    /// The prefixes under which variables are looked up in the environment. The first match wins.
     prefixes: Vec<String>,
 }
 
@@ -31,7 +32,7 @@ pub(crate) struct Variables {
 }
 
 impl<'a> Settings<'a> {
-    /// Adds a sentence to `ignored` for each setting without an effect. No sentence or error quotes
+    /// Adds a message to `ignored` for each setting that has no effect. No message or error quotes
     /// a value.
     pub(crate) fn new(
         env: &'a [(String, String)],
@@ -56,6 +57,7 @@ impl<'a> Settings<'a> {
                 "OTEL_EXPORTER_OTLP_* has no effect, because Coracle exports no telemetry of applications".into(),
             );
         }
+        // Report only the position, because the parser's message could quote a secret.
         let config: toml::Table = toml::from_slice(runtime_config).map_err(|error| {
             format!(
                 "{RUNTIME_CONFIG} is no TOML at byte {}",
@@ -87,12 +89,13 @@ impl<'a> Settings<'a> {
                 "{RUNTIME_CONFIG} may have at most {PROVIDERS_MAX} providers of variables"
             ));
         }
-        // The shim copies a variable's bare name over its prefixed one.
+        // The shim copies a variable's bare name over its prefixed one, so the bare name takes
+        // precedence.
         prefixes.extend([String::new(), PREFIX.to_owned()]);
         Ok(Self { env, prefixes })
     }
 
-    /// The only components to run, if the container names some.
+    /// Returns the components to run, if the container restricts them.
     pub(crate) fn retained(&self) -> Option<Vec<&'a str>> {
         let list = self
             .env
@@ -106,7 +109,7 @@ impl<'a> Settings<'a> {
         )
     }
 
-    /// The ports to serve, at least one.
+    /// Returns the ports to serve. There is always at least one.
     pub(crate) fn ports(&self, of_container: &[u16]) -> Result<Vec<u16>, String> {
         let Some(address) = self.env.get("SPIN_HTTP_LISTEN_ADDR") else {
             return Ok(if of_container.is_empty() {
@@ -115,8 +118,8 @@ impl<'a> Settings<'a> {
                 of_container.to_vec()
             });
         };
-        // The node serves on all of a pod's addresses, which would open an application that asks
-        // for loopback.
+        // Reject specific addresses: the node serves on all of a pod's addresses, which would
+        // expose an application that asked for loopback only.
         let address = address
             .parse::<SocketAddr>()
             .ok()
@@ -126,7 +129,7 @@ impl<'a> Settings<'a> {
             .ok_or_else(|| "SPIN_HTTP_LISTEN_ADDR must have the form 0.0.0.0:PORT".into())
     }
 
-    /// Fails if a required variable has no value.
+    /// Resolves the declared variables. Fails if a required one has no value.
     pub(crate) fn variables(
         &self,
         declared: &BTreeMap<String, Variable>,
@@ -155,7 +158,7 @@ impl<'a> Settings<'a> {
 }
 
 impl Variables {
-    /// Replaces each `{{ name }}` of a template. A value is no template itself.
+    /// Replaces each `{{ name }}` in a template. The substituted values are not expanded again.
     pub(crate) fn fill(&mut self, template: &str) -> Result<String, String> {
         let mut filled = String::new();
         let mut rest = template;

@@ -87,7 +87,7 @@ pub(crate) fn link_v3(
     )
 }
 
-/// Gives one key at a time, so that the unread keys keep their room.
+/// Yields one key at a time, so that the unread keys stay charged to the budget.
 struct KeyStream(Option<Keys>);
 
 impl StreamProducer<Guest> for KeyStream {

@@ -10,7 +10,7 @@ pub(crate) const V2: &str = "fermyon:spin/variables@2.0.0";
 pub(crate) const V3: &str = "spin:variables/variables@3.0.0";
 pub(crate) const WASI: &str = "wasi:config/store@0.2.0-draft-2024-09-27";
 
-/// The start of the names under which Spin and SpinKube put variables into the environment.
+/// The prefix under which Spin and SpinKube put variables in the environment.
 pub(crate) const PREFIX: &str = "SPIN_VARIABLE_";
 
 type Environment = [(String, String)];
@@ -43,7 +43,7 @@ enum ConfigError {
     Io(String),
 }
 
-/// The value under exactly this name, or else under Spin's name for it.
+/// Looks up a variable by its exact name, and then by its prefixed Spin name.
 fn find(environment: &Environment, name: &str) -> Option<String> {
     let last = |name: &str| {
         environment
@@ -86,7 +86,7 @@ fn variable(environment: &Environment, name: &str) -> Result<String, Error> {
     find(environment, name).ok_or_else(|| Error::Undefined(undefined()))
 }
 
-/// The environment, and then Spin's variables under their own names.
+/// Returns the environment, followed by Spin's variables under their unprefixed names.
 fn all(environment: &Environment) -> Vec<(String, String)> {
     let of_spin = environment.iter().filter_map(|(name, value)| {
         Some((

@@ -53,7 +53,8 @@ impl Cas {
         })
     }
 
-    /// `Some`: the key has another value, and the result expects that one.
+    /// Attempts the swap. If the key's value has changed, returns a new `Cas` that expects the new
+    /// value.
     async fn swap(self, value: Vec<u8>) -> Outcome<Option<Self>> {
         let call = KeyValueCall::Swap {
             key: self.key.clone(),

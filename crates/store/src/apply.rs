@@ -1,4 +1,5 @@
-//! One transaction on one root: either refused, or the edits that lead to the next root.
+//! Evaluates one transaction against a root. It is either rejected or yields the edits that lead to
+//! the next root.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,16 +25,17 @@ pub(crate) struct Outcome {
 #[derive(Debug)]
 pub(crate) struct Edits {
     pub(crate) pools: Pools,
-    /// Each key once, with its new object; `None` removes the object.
+    /// The new object for each changed key, or `None` for a deletion. Each key occurs once.
     pub(crate) objects: Vec<(ObjectKey, Option<Arc<Object>>)>,
 }
 
-/// Tries a transaction; the root given is not touched.
+/// Evaluates a transaction without modifying `root`.
 pub(crate) fn attempt(
     root: &Root,
     term: u64,
     transaction: &Transaction,
 ) -> Result<Outcome, Refused> {
+    // A transaction that is tied to a term must not take effect in a later one.
     if let Some(made) = transaction.term
         && made != term
     {
@@ -54,6 +56,7 @@ pub(crate) fn attempt(
         pools_changed: false,
         allocated: BTreeMap::new(),
     };
+    // Deferred operations run first, because the writes need the values that they allocate.
     for deferred_op in &transaction.deferred_ops {
         draft.execute(deferred_op, &transaction.writes)?;
     }
@@ -83,7 +86,7 @@ fn check_preconditions(root: &Root, preconditions: &[Precondition]) -> Result<()
     Ok(())
 }
 
-/// Watchers get one event for each key and revision, so a transaction may write a key only once.
+/// Watchers get one event per key and revision, so a transaction may write a key only once.
 fn check_keys(writes: &[Write]) -> Result<(), Refused> {
     if writes.len() < 2 {
         return Ok(());
@@ -95,7 +98,7 @@ fn check_keys(writes: &[Write]) -> Result<(), Refused> {
     }
 }
 
-/// The edits so far. The root stays as it is, so a refusal has nothing to undo.
+/// The edits so far. The root is not modified, so a rejection has nothing to undo.
 struct Draft<'a> {
     revision: Revision,
     root: &'a Root,
@@ -152,6 +155,7 @@ impl Draft<'_> {
                     .object(key)
                     .cloned()
                     .ok_or_else(|| Refused::Gone(key.clone()))?;
+                // A charge is also a write, and each key may be written only once.
                 if self.edits.objects.iter().any(|(charged, _)| charged == key)
                     || writes.iter().any(|write| write.key() == key)
                 {
@@ -198,13 +202,15 @@ impl Draft<'_> {
         attributes: Attributes,
     ) -> Result<Arc<Object>, Refused> {
         let old = self.root.object(key);
+        // A write that changes nothing keeps the old revision, so watchers see no event.
         if let Some(old) = old
             && *old.body() == body
             && *old.attributes() == attributes
         {
             return Ok(old.clone());
         }
-        // All states of an object and the indexes share one copy of its names.
+        // Reuse the old key, so that all states of an object and the indexes share one copy of its
+        // names.
         let key = old.map_or(key, |old| old.key());
         let new = match old {
             Some(old) => old.updated(self.revision, body, attributes),
@@ -223,6 +229,7 @@ impl Draft<'_> {
     }
 
     fn finish(self, objects: Vec<Option<Arc<Object>>>) -> Outcome {
+        // A transaction without any effect does not consume a revision.
         if self.edits.objects.is_empty() && !self.pools_changed {
             return Outcome {
                 applied: Applied {
@@ -242,7 +249,7 @@ impl Draft<'_> {
     }
 }
 
-/// A body and attributes with the allocated values filled in.
+/// Returns the body and attributes with the allocated values filled in.
 fn fill_in(
     body: &[u8],
     attributes: &Attributes,
@@ -272,7 +279,8 @@ fn fill_in(
 }
 
 impl Change {
-    /// A deletion; watchers are told of the last state at the revision that took it away.
+    /// Creates a deletion. Watchers receive the object's last state, at the revision that deleted
+    /// it.
     pub(crate) fn deletion(last: &Object, revision: Revision) -> Self {
         Self {
             revision,

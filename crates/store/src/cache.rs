@@ -1,6 +1,6 @@
 //! Typed views of objects, decoded once and shared by all views of a store.
 //!
-//! A cache changes no result: an evicted value is decoded again.
+//! The cache never affects results, because an evicted value is simply decoded again.
 
 use std::any::{Any, TypeId};
 use std::collections::{BTreeMap, VecDeque};
@@ -16,18 +16,18 @@ use serde_json::Value;
 
 use crate::registries::Registries;
 
-/// The rough size of a decoded object with its entry, as a multiple of its body: for a whole
-/// object, and for a partial type.
+/// The estimated size of a cache entry as a multiple of its body, for a whole object and for a
+/// partial type respectively.
 const WHOLE_FACTOR: usize = 4;
 const READ_FACTOR: usize = 1;
-/// How long a value stays without a reader. Most values belong to replaced objects, and would fill
-/// the cache over hours.
+/// How long a value stays cached without being read. Most values belong to objects that have since
+/// been replaced, and would fill the cache over hours.
 const UNREAD_MAX: Duration = Duration::from_mins(1);
-/// The values that one call of [`TypedCache::expire`] examines, because a step of the brain must
-/// stay short.
+/// The number of values that one call of [`TypedCache::expire`] examines. It is small because a
+/// step of the control loop must stay short.
 const EXAMINED_MAX: usize = 32;
 
-/// A bounded cache; the oldest entry leaves first.
+/// A cache with a size limit that evicts the oldest entry first.
 pub(crate) struct TypedCache {
     bytes_max: usize,
     entries: Mutex<Entries>,
@@ -44,15 +44,15 @@ struct Entries {
     now: Timestamp,
 }
 
-/// The body's address stands for its bytes: the entry holds the body, so no other body gets the
-/// address meanwhile.
+/// The body's address identifies its contents. The entry keeps the body alive, so the address
+/// cannot be reused while it is cached.
 type Key = (usize, Revision, TypeId);
 
 struct Typed {
     body: Bytes,
-    /// Bytes that it takes, roughly.
+    /// The estimated size in bytes.
     cost: usize,
-    /// Whether a reader took the value since its key entered the queue.
+    /// Whether the value has been read since its key entered the queue.
     was_read: bool,
     value: Arc<dyn Any + Send + Sync>,
 }
@@ -66,7 +66,7 @@ impl TypedCache {
         }
     }
 
-    /// The typed view of an object; `None` when it does not decode.
+    /// Returns the typed view of an object, or `None` if it cannot be decoded.
     pub(crate) fn decode<T: DeserializeOwned + Send + Sync + 'static>(
         &self,
         object: &Object,
@@ -76,6 +76,7 @@ impl TypedCache {
             object.revision(),
             TypeId::of::<T>(),
         );
+        // Two slices of one buffer can start at the same address, so compare the length too.
         let same_body = |typed: &&mut Typed| typed.body.len() == object.body().len();
         let cached = self
             .lock()
@@ -89,6 +90,7 @@ impl TypedCache {
         if let Some(value) = cached {
             return value.downcast().ok();
         }
+        // Decode without holding the lock, so that other readers do not wait.
         match object.decode::<T>() {
             Ok(value) => {
                 let value = Arc::new(value);
@@ -119,7 +121,7 @@ impl TypedCache {
         }
     }
 
-    /// Drops some values that no reader has taken lately.
+    /// Evicts some of the values that have not been read recently.
     pub(crate) fn expire(&self, now: Timestamp) {
         let mut entries = self.lock();
         entries.now = now;
@@ -130,6 +132,7 @@ impl TypedCache {
             else {
                 break;
             };
+            // A value that was read since it was queued gets another period.
             if entries
                 .typed
                 .get_mut(&key)
@@ -142,7 +145,7 @@ impl TypedCache {
         }
     }
 
-    /// The estimated bytes of all values.
+    /// The estimated total size of all values.
     pub(crate) fn bytes(&self) -> usize {
         self.lock().bytes
     }
@@ -152,7 +155,7 @@ impl TypedCache {
         entries.bytes += typed.cost;
         let now = entries.now;
         match entries.typed.insert(key, typed) {
-            // Another thread decoded the same at the same time.
+            // Another thread decoded the same object concurrently, and its key is already queued.
             Some(twin) => entries.bytes -= twin.cost,
             None => entries.order.push_back((key, now)),
         }
@@ -166,7 +169,7 @@ impl TypedCache {
     }
 
     fn lock(&self) -> MutexGuard<'_, Entries> {
-        // Nothing that can panic runs under the lock halfway through a change.
+        // Ignoring poison is safe, because nothing can panic halfway through a change.
         self.entries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

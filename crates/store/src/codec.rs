@@ -9,13 +9,13 @@ use crate::{CodecError, Entry};
 
 pub(crate) use snapshot::{decode_snapshot, digest, encode_snapshot};
 
-/// The version of [`Entry`] with all types in it. Forwarded transactions use these types too, under
-/// the version of peer messages.
+/// The format version of [`Entry`] and all types in it. Forwarded transactions also use these
+/// types, under the format version of peer messages.
 const ENTRY_FORMAT: u8 = 2;
 
 impl Entry {
-    /// The bytes of the log, with a format version. The log has checksums of its own, so an entry
-    /// has none.
+    /// Encodes the entry for the log, with a format version. It has no checksum, because the log
+    /// has its own.
     pub fn encode(&self) -> Bytes {
         wire::encode(&(ENTRY_FORMAT, self)).into()
     }
@@ -27,7 +27,7 @@ impl Entry {
             .map_err(error("entry"))
     }
 
-    /// Whether these bytes are of a version that [`Self::decode`] reads.
+    /// Checks that the bytes have a format version that [`Self::decode`] supports.
     pub fn check_version(bytes: &[u8]) -> Result<(), CodecError> {
         wire::strip_version(ENTRY_FORMAT, bytes)
             .map(drop)

@@ -1,5 +1,5 @@
-//! Small pure decisions made at apply, in log order, on replicated integers and sets that the store
-//! keeps without knowing a kind.
+//! Small, pure decisions that are made in log order when a transaction is applied. They work on
+//! replicated integers and sets, so the store needs no knowledge of kinds.
 
 use std::net::Ipv4Addr;
 
@@ -7,25 +7,24 @@ use coracle_api::{ObjectKey, Quantity};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-/// A named set of integers that owners hold exclusively: service addresses, node ports, pod ranges
-/// of nodes. Values are `low..=high`; a pool comes into being with its first deferred operation.
-/// Each deferred operation states the range, and values outside a narrowed range stay held.
+/// A named set of integers that owners hold exclusively, such as service addresses, node ports or
+/// the pod ranges of nodes. The values are `low..=high`. A pool is created by its first deferred
+/// operation. Each operation states the range, and values outside a narrowed range stay allocated.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pool {
-    /// The name, as in `service-addresses`.
+    /// The name, such as `service-addresses`.
     pub name: String,
-    /// The lowest value.
     pub low: u64,
-    /// The highest value.
+    /// The highest value, inclusive.
     pub high: u64,
 }
 
-/// Which value of a pool is wanted.
+/// The value to allocate from a pool.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Want {
-    /// Any free one.
+    /// Any free value.
     Any,
-    /// This one, or a refusal. An owner that holds it already keeps it.
+    /// Exactly this value, or the transaction is rejected. An owner that already holds it keeps it.
     Exactly(u64),
 }
 
@@ -36,8 +35,8 @@ pub enum Render {
     Number,
     /// As a dotted IPv4 address.
     Ipv4,
-    /// As the IPv4 range that starts at the value, with this prefix length: `10.42.0.0/24`.
-    /// The pool then goes in steps of the range's size, and values are first addresses.
+    /// As the IPv4 range with this prefix length that starts at the value, such as `10.42.0.0/24`.
+    /// The pool then advances in steps of the range's size.
     Ipv4Range(u8),
 }
 
@@ -45,49 +44,46 @@ pub enum Render {
 /// on the log's order.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DeferredOp {
-    /// The object (mostly a Namespace) is there and not being deleted, before the transaction's own
-    /// writes.
+    /// Requires that an object, usually a Namespace, exists and is not being deleted before the
+    /// transaction's own writes.
     NotTerminating(ObjectKey),
-    /// Takes a value of a pool for an owner and writes it into one of the transaction's objects.
+    /// Allocates a value from a pool for an owner and writes it into one of the transaction's
+    /// objects.
     Allocate {
-        /// Which pool.
         pool: Pool,
         /// The value's owner. A `Release` or the deletion of this object frees the value.
         owner: ObjectKey,
-        /// Which value.
         want: Want,
         /// The index of the `Put` in the transaction whose body gets the value.
         write: usize,
-        /// Where in the body: JSON pointers (RFC 6901); `/-` appends to an array. Missing parents
-        /// are made as objects, the parent of a `/-` as an array.
+        /// JSON pointers (RFC 6901) to the places in the body that get the value. `/-` appends to
+        /// an array. Missing parents are created as objects, or as an array for `/-`.
         pointers: Vec<String>,
-        /// In which form.
         render: Render,
-        /// Also recorded as this attribute of the object (its rendered text).
+        /// An attribute of the object that also gets the rendered value.
         attribute: Option<String>,
     },
-    /// Adds amounts to `status.used` of an object that the transaction does not write. Where a sum
-    /// would pass `status.hard`, or either figure is missing, the transaction is refused as
+    /// Adds amounts to `status.used` of an object that the transaction does not write. If a sum
+    /// would exceed `status.hard`, or either figure is missing, the transaction is rejected with
     /// [`crate::Refused::Modified`].
     Charge {
-        /// The object: a ResourceQuota.
+        /// The ResourceQuota to charge.
         key: ObjectKey,
-        /// Names in those two maps, each with the text of a quantity.
+        /// Pairs of a resource name in those two maps and a quantity.
         amounts: Vec<(String, String)>,
     },
-    /// Gives back one value that an owner holds, if it holds it.
+    /// Releases a value if the owner holds it.
     Release {
         /// The pool's name.
         pool: String,
-        /// The owner.
         owner: ObjectKey,
-        /// The value.
         value: u64,
     },
 }
 
 impl Render {
-    /// How far the values of a pool lie apart; `None` when the prefix is no IPv4 prefix.
+    /// The distance between a pool's values. Returns `None` if the prefix length is invalid for
+    /// IPv4.
     pub(crate) fn step(self) -> Option<u64> {
         match self {
             Self::Number | Self::Ipv4 => Some(1),
@@ -95,7 +91,7 @@ impl Render {
         }
     }
 
-    /// The value as JSON; `None` when it is no IPv4 address.
+    /// Renders a value as JSON. Returns `None` if it must be an IPv4 address but is too large.
     pub(crate) fn value(self, value: u64) -> Option<Value> {
         let address = || u32::try_from(value).ok().map(Ipv4Addr::from);
         match self {
@@ -106,7 +102,7 @@ impl Render {
     }
 }
 
-/// A body after a [`DeferredOp::Charge`]; `None` where it has no room for the amounts.
+/// Returns the body after a [`DeferredOp::Charge`], or `None` if the amounts do not fit.
 pub(crate) fn charged(body: &[u8], amounts: &[(String, String)]) -> Option<Value> {
     let mut object: Value = serde_json::from_slice(body).ok()?;
     let status = object.get_mut("status")?;
@@ -120,11 +116,12 @@ pub(crate) fn charged(body: &[u8], amounts: &[(String, String)]) -> Option<Value
     Some(object)
 }
 
-/// Writes a value at a JSON pointer, making missing parents; `None` when the pointer leads through
-/// something else.
+/// Writes a value at a JSON pointer, creating missing parents. Returns `None` if the pointer does
+/// not fit the existing structure.
 pub(crate) fn write_at(target: &mut Value, pointer: &str, value: Value) -> Option<()> {
     let mut target = target;
     for token in pointer.strip_prefix('/')?.split('/') {
+        // RFC 6901 requires this order, so that `~01` becomes `~1` rather than `/`.
         let token = token.replace("~1", "/").replace("~0", "~");
         if target.is_null() {
             *target = if token == "-" {

@@ -1,4 +1,4 @@
-//! A value that is computed from all objects of some resources, and kept until one of them changes.
+//! Caches a value that is computed from all objects of some resources, until one of them changes.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -6,13 +6,13 @@ use coracle_api::{GroupResource, Revision};
 
 use crate::View;
 
-/// A cache of one value that depends on `N` resources of one store. It changes no result.
+/// A cache for one value that depends on `N` resources of one store. It never affects results.
 #[derive(Debug, Default)]
 pub struct Derived<T, const N: usize>(Mutex<Option<([Revision; N], Arc<T>)>>);
 
 impl<T, const N: usize> Derived<T, N> {
-    /// The value for a view. `compute` runs only if one of `sources` has changed, and must read no
-    /// other resource.
+    /// Returns the value for a view. `compute` runs only if one of `sources` has changed, and it
+    /// must not read any other resource.
     pub fn of(
         &self,
         view: &View,
@@ -25,7 +25,7 @@ impl<T, const N: usize> Derived<T, N> {
             return Arc::clone(value);
         }
         let value = Arc::new(compute());
-        // A request that began on an older view leaves the newer value to the others.
+        // A request that began on an older view must not replace the newer cached value.
         if cached
             .as_ref()
             .is_none_or(|(known, _)| known.iter().max() <= changes.iter().max())

@@ -1,8 +1,8 @@
 //! The replicated state: transactions applied in log order, revisions, indexes, the watch window,
 //! snapshots, and the [`View`] for readers.
 //!
-//! Applying an entry reads no clock, no randomness and no configuration: time, ids and addresses
-//! travel in the entry. The store knows metadata and attributes, never a kind's spec.
+//! Applying an entry never reads a clock, randomness or configuration. Times, IDs and addresses are
+//! part of the entry. The store knows about metadata and attributes, but never about a kind's spec.
 
 mod apply;
 mod cache;

@@ -1,7 +1,7 @@
 //! The replicated pools of integers, with the owner of each value.
 //!
-//! Choosing is deterministic: a cursor behind the last value given out, so that a value that was
-//! given back is used again late.
+//! Allocation is deterministic. A cursor follows the last allocated value, so a released value is
+//! reused as late as possible.
 
 use std::sync::Arc;
 
@@ -10,7 +10,6 @@ use imbl::{OrdMap, OrdSet};
 
 use crate::{Pool, Refused, Want};
 
-/// Every pool.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Pools {
     pools: OrdMap<Arc<str>, PoolState>,
@@ -22,11 +21,10 @@ pub(crate) struct Pools {
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct Chosen {
     pub(crate) value: u64,
-    /// False when the owner held it already.
+    /// False if the owner already held the value.
     pub(crate) is_new: bool,
 }
 
-/// One pool.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct PoolState {
     /// Where the search for a free value starts.
@@ -35,7 +33,7 @@ pub(crate) struct PoolState {
 }
 
 impl Pools {
-    /// Takes a value for an owner, in a pool whose values are `step` apart.
+    /// Allocates a value for an owner from a pool whose values are `step` apart.
     pub(crate) fn allocate(
         &mut self,
         pool: &Pool,
@@ -87,7 +85,7 @@ impl Pools {
         })
     }
 
-    /// Gives back a value if this owner holds it; whether it did.
+    /// Releases a value if this owner holds it, and returns whether it did.
     pub(crate) fn release(&mut self, pool: &str, owner: &ObjectKey, value: u64) -> bool {
         let holds = self
             .pools
@@ -108,7 +106,7 @@ impl Pools {
         holds
     }
 
-    /// Gives back everything that an owner holds; whether it held anything.
+    /// Releases all of an owner's values, and returns whether it held any.
     pub(crate) fn release_all(&mut self, owner: &ObjectKey) -> bool {
         let Some(values) = self.held.remove(owner) else {
             return false;
@@ -134,7 +132,7 @@ impl Pools {
         self.pools.iter()
     }
 
-    /// Puts a pool's cursor and, where there is one, a held value in place, as a snapshot says.
+    /// Restores a pool's cursor, and optionally one allocated value, from a snapshot.
     pub(crate) fn restore(&mut self, pool: &str, cursor: u64, held: Option<(u64, Arc<ObjectKey>)>) {
         match held {
             Some((value, owner)) => self.hold(pool, cursor, value, owner),
@@ -152,12 +150,12 @@ impl Pools {
 }
 
 impl PoolState {
-    /// The first free value from the cursor on, going round once.
+    /// Returns the first free value at or after the cursor, wrapping around once.
     fn free(&self, pool: &Pool, step: u64) -> Option<u64> {
         if pool.low > pool.high {
             return None;
         }
-        // The cursor may be off the grid or out of the range when the range was changed.
+        // After the range has changed, the cursor may be outside it or not aligned to `step`.
         let start = self
             .cursor
             .checked_sub(pool.low)

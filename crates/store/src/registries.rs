@@ -1,7 +1,6 @@
-//! The registry of a view, cached by the last change of the CustomResourceDefinitions.
+//! Caches the registry of a view, keyed by the revision of the last CRD change.
 //!
-//! The cache changes no result. A new registry shares all unchanged definitions with an earlier
-//! one.
+//! The cache never affects results. A new registry shares all unchanged CRDs with an earlier one.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -11,7 +10,7 @@ use coracle_api::{Registry, Revision};
 
 use crate::View;
 
-/// How many registries stay cached. Requests read views that are a few revisions behind the
+/// The number of registries to cache. Requests may read views that are a few revisions behind the
 /// leader's.
 const KEPT_MAX: usize = 4;
 
@@ -26,6 +25,7 @@ impl Registries {
             return Registry::builtin();
         }
         let lock = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        // Start from the nearest cached registry, and build the new one without holding the lock.
         let nearest = {
             let kept = lock();
             let nearest = kept
@@ -39,6 +39,8 @@ impl Registries {
         if revision == changed {
             return registry;
         }
+        // Apply only the changed CRDs if the window still has them. Otherwise, or if the cached
+        // registry is newer than this view, read all CRDs.
         match (revision < changed)
             .then(|| view.changes_after(&CUSTOM_RESOURCE_DEFINITIONS, revision))
         {

@@ -1,7 +1,7 @@
 //! The state at one revision: objects by resource, their indexes, and the pools, in persistent maps
 //! that revisions share.
 //!
-//! Copying a root is constant in time; changing a copy leaves the original as it was.
+//! Copying a root takes constant time, and changing a copy does not affect the original.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -14,14 +14,15 @@ use crate::{NameKey, SortKey};
 
 /// The name prefix of an index over a label instead of an attribute.
 const LABELS: &str = "metadata.labels.";
-/// The estimated memory of an object beside its body: its key, parsed metadata, attributes and
-/// entries in the indexes.
+/// The estimated memory of an object apart from its body: its key, parsed metadata, attributes and
+/// index entries.
 const OBJECT_OVERHEAD: usize = 1024;
-/// The same for each label, finalizer and owner reference, which the store also keeps parsed.
+/// The estimated memory of each label, finalizer and owner reference, which the store also keeps in
+/// parsed form.
 const ENTRY_OVERHEAD: usize = 128;
 
-/// The estimated bytes of memory that a stored object takes. Quotas count these, so that small
-/// objects have a bound, too.
+/// Estimates the memory of a stored object in bytes. Quotas count this rather than the body, so
+/// that they also limit the number of small objects.
 pub fn stored_size(object: &Object) -> usize {
     let metadata = object.metadata();
     let entries =
@@ -33,24 +34,23 @@ pub fn stored_size(object: &Object) -> usize {
 #[derive(Clone, Debug)]
 pub(crate) struct Root {
     pub(crate) revision: Revision,
-    /// Everything up to here was declared forgotten, of every resource.
+    /// The history of all resources has been discarded up to this revision.
     pub(crate) compacted: Revision,
     pub(crate) pools: Pools,
-    /// The bytes of all bodies.
+    /// The total size of all bodies.
     pub(crate) bytes: usize,
-    /// The [`stored_size`] of all objects.
+    /// The total [`stored_size`] of all objects.
     pub(crate) size: usize,
-    /// The same for each namespace that has objects.
+    /// The total [`stored_size`] per namespace that has objects.
     pub(crate) namespace_sizes: OrdMap<Arc<str>, usize>,
-    /// Resource (its `Display` form) and attribute of every attribute index, as the options name
-    /// them.
+    /// The resource (in its `Display` form) and attribute of every index, from the store's options.
     indexed: Arc<[(String, String)]>,
-    /// A resource stays here when its last object is gone, for its last change: there are as many
-    /// as kinds were ever stored.
+    /// The objects of each resource. A table outlives its last object in order to remember its last
+    /// change, so there is one for every kind that was ever stored.
     tables: OrdMap<Arc<GroupResource>, Arc<Table>>,
     /// The names of the dependents of each owner.
     owned: OrdMap<Arc<Dependents>, OrdSet<NameKey>>,
-    /// Uids are unique: the API server draws them.
+    /// Object keys by UID. The API server generates UIDs, so they are unique.
     uids: OrdMap<UidKey, Arc<ObjectKey>>,
 }
 
@@ -70,7 +70,7 @@ pub(crate) struct Table {
     attributes: Vec<AttributeIndex>,
 }
 
-/// The objects of a resource in one namespace by name; never empty within a table.
+/// The objects of a resource in one namespace, by name. A table never holds an empty one.
 type Namespace = OrdMap<NameKey, Arc<Object>>;
 
 /// The namespaces and names of a resource's objects by the value of one attribute.
@@ -80,8 +80,8 @@ struct AttributeIndex {
     keys: OrdMap<ValueKey, Holders>,
 }
 
-/// The objects with one value of an attribute. An address has one holder, and a set would allocate
-/// a whole node for it.
+/// The objects that have one value of an attribute. A single object is a special case, because an
+/// address has only one holder and a set would allocate a whole node for it.
 #[derive(Clone, Debug, PartialEq)]
 enum Holders {
     One(Arc<NamespacedName>),
@@ -99,7 +99,6 @@ impl Holders {
     }
 }
 
-/// A namespace and a name.
 type NamespacedName = (Arc<str>, Arc<str>);
 
 impl Root {
@@ -144,6 +143,7 @@ impl Root {
         owner: &Uid,
     ) -> impl Iterator<Item = &'a Arc<Object>> + use<'a> {
         let owner = owner.clone();
+        // The empty resource and namespace sort first, so this key starts the owner's range.
         let first: Dependents = (
             owner.clone(),
             GroupResource::builtin("", ""),
@@ -162,7 +162,7 @@ impl Root {
         })
     }
 
-    /// Whether the options ask for an index.
+    /// Whether the store's options request this index.
     pub(crate) fn is_indexed(&self, resource: &GroupResource, attribute: &str) -> bool {
         let name = resource.to_string();
         self.indexed
@@ -170,12 +170,13 @@ impl Root {
             .any(|(r, a)| *r == name && a == attribute)
     }
 
-    /// Puts an object in place; `revision` is the change's. Returns the old object.
+    /// Inserts or replaces an object as a change at `revision`, and returns the old object.
     pub(crate) fn put(&mut self, object: Arc<Object>, revision: Revision) -> Option<Arc<Object>> {
         let table = self.table_mut(&object.key().resource);
         table.last_change = revision;
         let old = table.put(&object);
         self.account(object.key(), old.as_deref(), Some(&object));
+        // Most updates keep the UID and the owners, which leaves those indexes untouched.
         match &old {
             Some(old) if same_references(old, &object) => {}
             old => {
@@ -188,7 +189,7 @@ impl Root {
         old
     }
 
-    /// [`Self::put`], or [`Self::remove`] without an object.
+    /// Calls [`Self::put`], or [`Self::remove`] if `object` is `None`.
     pub(crate) fn replace(
         &mut self,
         key: &ObjectKey,
@@ -201,8 +202,8 @@ impl Root {
         }
     }
 
-    /// Takes a change back. A resource's first change takes its table along, because the digest
-    /// covers empty tables.
+    /// Reverts a change. Reverting a resource's first change also removes its table, because the
+    /// digest covers empty tables.
     pub(crate) fn undo(
         &mut self,
         key: &ObjectKey,
@@ -219,8 +220,9 @@ impl Root {
         }
     }
 
-    /// Takes an object away; `revision` is the change's. Returns the old object.
+    /// Removes an object as a change at `revision`, and returns it.
     pub(crate) fn remove(&mut self, key: &ObjectKey, revision: Revision) -> Option<Arc<Object>> {
+        // Return early for a missing object, because `table_mut` would create or copy the table.
         self.object(key)?;
         let table = self.table_mut(&key.resource);
         table.last_change = revision;
@@ -230,12 +232,13 @@ impl Root {
         Some(old)
     }
 
-    /// Says when a resource last changed.
+    /// Sets the revision at which a resource last changed.
     pub(crate) fn touch(&mut self, resource: &GroupResource, revision: Revision) {
         self.table_mut(resource).last_change = revision;
     }
 
-    /// The last change of a resource. A forgotten revision may have changed any resource.
+    /// Returns the revision at which a resource last changed. A compacted revision may have changed
+    /// any resource.
     pub(crate) fn last_change(&self, resource: &GroupResource) -> Revision {
         self.table(resource).map_or(self.compacted, |table| {
             table.last_change.max(self.compacted)
@@ -264,7 +267,7 @@ impl Root {
         Arc::make_mut(self.tables.get_mut(resource).expect("the table is there"))
     }
 
-    /// Updates the counters of bytes after a change of one object.
+    /// Updates the size counters after one object has changed.
     fn account(&mut self, key: &ObjectKey, old: Option<&Object>, new: Option<&Object>) {
         let [removed, added] =
             [old, new].map(|object| object.map_or(0, |object| object.body().len()));
@@ -315,7 +318,7 @@ fn dependents(owner: &Uid, key: &ObjectKey) -> Dependents {
     (owner.clone(), key.resource.clone(), key.namespace.clone())
 }
 
-/// Whether the uid and owner indexes hold the same for both.
+/// Whether both objects have the same entries in the UID and owner indexes.
 fn same_references(a: &Object, b: &Object) -> bool {
     let a = a.metadata();
     let b = b.metadata();
@@ -327,7 +330,7 @@ fn same_references(a: &Object, b: &Object) -> bool {
 }
 
 impl Table {
-    /// How many objects there are, in one namespace or in all.
+    /// Counts the objects in one namespace or in all of them.
     pub(crate) fn count(&self, namespace: Option<&str>) -> usize {
         match namespace {
             Some(namespace) => self.namespaces.get(namespace).map_or(0, OrdMap::len),
@@ -335,7 +338,8 @@ impl Table {
         }
     }
 
-    /// The objects in key order behind a namespace and name, in one namespace or in all.
+    /// Lists the objects of one namespace or of all, in key order, starting after the namespace and
+    /// name in `after`.
     pub(crate) fn list<'a>(
         &'a self,
         namespace: Option<&str>,
@@ -367,7 +371,8 @@ impl Table {
         }
     }
 
-    /// The objects with this value of an indexed attribute; `None` when it is not indexed.
+    /// Returns the objects with this value of an attribute, or `None` if the attribute is not
+    /// indexed.
     pub(crate) fn by_attribute<'a>(
         &'a self,
         attribute: &str,
@@ -434,7 +439,8 @@ impl Table {
     }
 }
 
-/// An object's value in an index: an attribute, or a label by `metadata.labels.` and its key.
+/// Returns an object's value in an index. `attribute` names an attribute, or a label as
+/// `metadata.labels.<key>`.
 fn value_of<'a>(object: &'a Object, attribute: &str) -> &'a str {
     match attribute.strip_prefix(LABELS) {
         Some(label) => object
@@ -447,7 +453,7 @@ fn value_of<'a>(object: &'a Object, attribute: &str) -> &'a str {
 }
 
 impl AttributeIndex {
-    /// Adds a key that the value lacks.
+    /// Adds a key under a value. The key must not be there yet.
     fn insert(&mut self, value: &str, key: &ObjectKey) {
         let value = ValueKey::copied(value);
         let name = (key.namespace.clone(), key.name.clone());
@@ -463,7 +469,7 @@ impl AttributeIndex {
         }
     }
 
-    /// Removes a key that the value has.
+    /// Removes a key from under a value. The key must be there.
     fn remove(&mut self, value: &str, key: &ObjectKey) {
         let value = ValueKey::copied(value);
         let Some(Holders::Many(many)) = self.keys.get_mut(&value) else {
@@ -471,6 +477,7 @@ impl AttributeIndex {
             return;
         };
         many.remove(&(key.namespace.clone(), key.name.clone()));
+        // Return to the single form, so that equal contents always have an equal representation.
         if let Some(last) = many.get_min().filter(|_| many.len() == 1).cloned() {
             self.keys.insert(value, Holders::One(Arc::new(last)));
         }

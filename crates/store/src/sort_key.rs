@@ -1,16 +1,16 @@
-//! A text as the key of a large ordered map.
+//! String keys that are fast to compare in large ordered maps.
 
 use std::sync::Arc;
 
-/// Orders as its text does, and holds the first `WORDS` times eight bytes inline.
+/// A key that sorts like its string and stores the first `WORDS * 8` bytes inline.
 ///
-/// A search then follows no pointer, and the copy of a persistent map's node changes no reference
-/// count.
+/// For strings that fit, a search follows no pointers, and copying a persistent map's node changes
+/// no reference counts.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SortKey<const WORDS: usize> {
     /// Big-endian, padded with zeros.
     head: [u64; WORDS],
-    /// The text, if `head` alone does not determine it.
+    /// The whole string, if `head` alone does not determine it.
     whole: Option<Arc<str>>,
 }
 
@@ -18,12 +18,12 @@ pub struct SortKey<const WORDS: usize> {
 pub type NameKey = SortKey<4>;
 
 impl<const WORDS: usize> SortKey<WORDS> {
-    /// The key of a text, which it shares if the text is long.
+    /// Creates a key that shares the string if it is too long to store inline.
     pub fn of(text: &Arc<str>) -> Self {
         Self::with(text, || Arc::clone(text))
     }
 
-    /// The key of a text, which it copies if the text is long.
+    /// Creates a key that copies the string if it is too long to store inline.
     pub fn copied(text: &str) -> Self {
         Self::with(text, || text.into())
     }
@@ -32,6 +32,7 @@ impl<const WORDS: usize> SortKey<WORDS> {
         let mut head = [[0_u8; 8]; WORDS];
         let length = text.len().min(WORDS * 8);
         head.as_flattened_mut()[..length].copy_from_slice(&text.as_bytes()[..length]);
+        // A trailing NUL byte cannot be told apart from the padding.
         let is_ambiguous = length < text.len() || text.as_bytes().last() == Some(&0);
         Self {
             head: head.map(u64::from_be_bytes),

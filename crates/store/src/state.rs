@@ -1,4 +1,4 @@
-//! The state machine: entries in, a new state out.
+//! The store's state machine, which applies log entries.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,20 +13,20 @@ use crate::root::Root;
 use crate::window::Window;
 use crate::{Applied, Entry, Refused, Transaction, View, codec};
 
-/// Bounds of a store. The same on every member: the window is derived state, but its bounds decide
-/// when a watch gets 410.
+/// The limits of a store. They must be the same on every member: the window is derived state, but
+/// its limits decide when a watch gets a 410.
 #[derive(Clone, Debug)]
 pub struct StoreOptions {
     /// How long the window keeps a change.
     pub window: Duration,
-    /// How many bytes the window keeps at most: bodies, and an estimated overhead for each change.
-    /// The bound grows to a quarter of the state's bytes.
+    /// The size limit of the window, counting bodies and an estimated overhead per change. The
+    /// limit grows to a quarter of the state's size if that is larger.
     pub window_bytes: usize,
-    /// How many bytes the typed views in the cache take at most, each estimated at four times its
-    /// body.
+    /// The size limit of the cache of typed views. Each view is estimated at up to four times the
+    /// size of its body.
     pub cache_bytes: usize,
-    /// The attributes that get an index: resource (its `Display` form) and attribute, or
-    /// `metadata.labels.` and a label's key.
+    /// The attributes to index, as pairs of a resource (in its `Display` form) and an attribute. A
+    /// label is written as `metadata.labels.<key>`.
     pub indexed: Vec<(String, String)>,
 }
 
@@ -65,7 +65,6 @@ pub struct Store {
 }
 
 impl Store {
-    /// An empty store.
     pub fn new(options: StoreOptions) -> Self {
         let root = Arc::new(Root::new(&options.indexed));
         let window = Window::starting_at(&root, Timestamp::EPOCH, root.revision);
@@ -88,8 +87,9 @@ impl Store {
         }
     }
 
-    /// Applies one entry of the log, made in `term`; one result for each of its transactions.
+    /// Applies one log entry from `term`, and returns one result per transaction.
     pub fn apply(&mut self, term: u64, entry: &Entry) -> Vec<Result<Applied, Refused>> {
+        // The store's time never goes backward, even if a new leader's clock is behind.
         self.time = self.time.max(entry.time);
         self.cache.expire(self.time);
         let before = self.root.revision;
@@ -98,9 +98,11 @@ impl Store {
             .iter()
             .map(|transaction| self.apply_one(term, transaction))
             .collect();
-        // An expired watcher lists everything again, so a larger state gets a larger window.
+        // A watcher whose revision has expired must list everything again, so a larger state gets a
+        // larger window.
         let bytes_max = self.options.window_bytes.max(self.root.bytes / 4);
-        // The leader's controllers have yet to read this entry's changes.
+        // Keep everything after `before`, because the leader's controllers have yet to read this
+        // entry's changes.
         Arc::make_mut(&mut self.window).trim(self.time, self.options.window, bytes_max, before);
         results
     }
@@ -117,10 +119,10 @@ impl Store {
         Ok(outcome.applied)
     }
 
-    /// Takes objects of another store at `revision`, in order; `None` removes one. Each object
-    /// keeps its own revision.
+    /// Copies objects from another store as of `revision`, in order. `None` removes an object. Each
+    /// object keeps its own revision.
     ///
-    /// Such a store skips revisions, so [`View::snapshot`] does not work for it.
+    /// A mirrored store skips revisions, so it does not support [`View::snapshot`].
     pub fn mirror(
         &mut self,
         revision: Revision,
@@ -133,6 +135,7 @@ impl Store {
         self.cache.expire(self.time);
         if !objects.is_empty() {
             let root = Arc::make_mut(&mut self.root);
+            // `advance` adds one, so this lands on `revision` without ever going backward.
             root.revision = before.max(Revision(revision.0.saturating_sub(1)));
             let edits = Edits {
                 pools: root.pools.clone(),
@@ -158,9 +161,9 @@ impl Store {
         )
     }
 
-    /// Raises the revision and empties the watch window. A restored cluster does so by
-    /// 1,000,000,000. A client that saw later revisions then lists again instead of seeing time go
-    /// back.
+    /// Raises the revision and empties the watch window. A restored cluster raises it by
+    /// 1,000,000,000, so that a client that saw later revisions lists again instead of seeing time
+    /// go backward.
     pub fn bump(&mut self, by: u64) {
         let mut root = Root::clone(&self.root);
         root.revision = Revision(root.revision.0.saturating_add(by));
@@ -173,37 +176,37 @@ impl Store {
         ));
     }
 
-    /// The store that a snapshot holds.
+    /// Restores a store from a snapshot.
     pub fn restore(options: StoreOptions, snapshot: &[u8]) -> Result<Self, CodecError> {
         codec::decode_snapshot(options, snapshot)
     }
 }
 
-/// Bytes that are no snapshot or entry of this version, or are damaged.
+/// An error for a snapshot or entry that is corrupt or has an unsupported format version.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the {what} cannot be read: {why}")]
 pub struct CodecError {
     /// `snapshot` or `entry`.
     pub what: &'static str,
-    /// Why not.
     pub why: String,
 }
 
 impl View {
-    /// Encodes the state and the window: versioned, checksummed; the same bytes on every member at
-    /// the same revision for objects, counters and pools.
+    /// Encodes the state and the window, with a format version and a checksum. At the same
+    /// revision, the objects, counters and pools encode to the same bytes on every member.
     pub fn snapshot(&self) -> Vec<u8> {
         codec::encode_snapshot(self)
     }
 
-    /// The SHA-256 of objects, counters and pools: equal on every member at the same revision.
+    /// The SHA-256 of the objects, counters and pools. It is equal on all members at the same
+    /// revision.
     pub fn digest(&self) -> [u8; 32] {
         codec::digest(self.root())
     }
 }
 
 impl Entry {
-    /// An entry at a time.
+    /// Creates an entry with no transactions.
     pub fn at(time: Timestamp) -> Self {
         Self {
             time,

@@ -1,8 +1,8 @@
-//! Visits every object of some resources, one slice at a time. A new leader starts with such a
+//! Visits every object of some resources, one batch at a time. A new leader starts with such a
 //! sweep.
 //!
-//! A sweep keeps only a position, and reads each slice from the given view. The caller observes
-//! concurrent changes as usual, so it misses nothing.
+//! A sweep only stores a position, and reads each batch from the view that it is given. The caller
+//! observes concurrent changes as usual, so it misses nothing.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -15,12 +15,12 @@ use crate::View;
 #[derive(Clone, Debug, Default)]
 pub struct Sweep {
     resources: VecDeque<GroupResource>,
-    /// The namespace and name of the last one of the first resource.
+    /// The namespace and name of the last object visited in the first resource.
     after: Option<(Arc<str>, Arc<str>)>,
 }
 
 impl Sweep {
-    /// Every object of these resources, one resource after the other.
+    /// Creates a sweep that visits these resources one after another.
     pub fn of(resources: impl IntoIterator<Item = GroupResource>) -> Self {
         Self {
             resources: resources.into_iter().collect(),
@@ -28,12 +28,12 @@ impl Sweep {
         }
     }
 
-    /// Whether there is nothing left to look at.
+    /// Whether every object has been visited.
     pub fn is_over(&self) -> bool {
         self.resources.is_empty()
     }
 
-    /// The next objects, at most `budget` of them.
+    /// Returns the next objects, at most `budget` of them.
     pub fn next<'a>(&mut self, view: &'a View, budget: usize) -> Vec<&'a Arc<Object>> {
         let mut slice: Vec<&Arc<Object>> = Vec::new();
         while let Some(resource) = self.resources.front().filter(|_| slice.len() < budget) {
@@ -42,6 +42,8 @@ impl Sweep {
                 None => view.list(resource, None),
             };
             slice.extend(left.take(budget - slice.len()));
+            // A full batch may have stopped in the middle of the resource. Anything less means that
+            // the resource is finished.
             let last = slice
                 .last()
                 .filter(|_| slice.len() == budget)

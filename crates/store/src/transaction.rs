@@ -1,5 +1,5 @@
-//! A transaction: the reads a write depends on, the writes, and the deferred operations that run
-//! when it is applied.
+//! Transactions, which consist of preconditions, writes, and deferred operations that run when the
+//! transaction is applied.
 
 use std::sync::Arc;
 
@@ -13,33 +13,29 @@ use crate::DeferredOp;
 /// A condition that a write depends on.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Precondition {
-    /// There is no such object.
+    /// The object does not exist.
     Absent(ObjectKey),
-    /// The object is there and was last written at this revision.
+    /// The object exists and was last written at this revision.
     At(ObjectKey, Revision),
 }
 
-/// One change. The bytes are canonical JSON as [`Object::body`] has them.
+/// A change to one object.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Write {
-    /// Creates or replaces.
+    /// Creates or replaces an object.
     Put {
-        /// The object's key.
         key: ObjectKey,
-        /// Its canonical body, without `kind`, `apiVersion` and `resourceVersion`.
+        /// Canonical JSON as in [`Object::body`], without `kind`, `apiVersion` and
+        /// `resourceVersion`.
         body: Bytes,
-        /// Its selectable fields.
+        /// The values of the object's selectable fields.
         attributes: Attributes,
     },
-    /// Removes; nothing happens when it is not there.
-    Delete {
-        /// The object's key.
-        key: ObjectKey,
-    },
+    /// Deletes an object, or does nothing if it does not exist.
+    Delete { key: ObjectKey },
 }
 
 impl Write {
-    /// The written key.
     pub fn key(&self) -> &ObjectKey {
         match self {
             Self::Put { key, .. } | Self::Delete { key } => key,
@@ -47,24 +43,23 @@ impl Write {
     }
 }
 
-/// All or nothing: either every precondition and deferred operation holds and every write is done,
-/// or nothing happens.
+/// An atomic set of writes. Either all preconditions and deferred operations succeed and every
+/// write takes effect, or nothing changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Transaction {
-    /// The conditions that must hold.
     pub preconditions: Vec<Precondition>,
-    /// The writes, each key once. A `Put` of the same bytes and attributes that are there changes
-    /// nothing and makes no revision.
+    /// The writes, at most one per key. A `Put` whose body and attributes equal the stored ones
+    /// changes nothing and creates no revision.
     pub writes: Vec<Write>,
-    /// The deferred operations to execute at apply, in order.
+    /// The operations to execute, in order, when the transaction is applied.
     pub deferred_ops: Vec<DeferredOp>,
-    /// A controller's transaction carries the term of the leader that made it and is refused in any
-    /// other.
+    /// For a controller's transaction, the term of the leader that created it. The store rejects
+    /// the transaction in any other term.
     pub term: Option<u64>,
 }
 
 impl Transaction {
-    /// Roughly how many bytes it takes in the log.
+    /// The approximate size of the transaction in the log, in bytes.
     pub fn size(&self) -> usize {
         let put = |write: &Write| match write {
             Write::Put { body, .. } => body.len() + 128,
@@ -78,74 +73,64 @@ impl Transaction {
 /// The payload of a log entry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
-    /// The leader's wall time, never less than that of the entry before.
+    /// The leader's wall-clock time, which is never earlier than that of the previous entry.
     pub time: Timestamp,
-    /// The transactions of one batch, applied one after the other.
+    /// The transactions of one batch, which are applied in order.
     pub transactions: Vec<Transaction>,
 }
 
 /// The result of an applied transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Applied {
-    /// The store's revision after it. When nothing changed it is the revision before.
+    /// The store's revision after the transaction. It stays the same if nothing changed.
     pub revision: Revision,
-    /// For each write, the object after it (`Put`, deferred operations' results included) or before
-    /// it (`Delete`; `None`: it was not there).
+    /// One result per write. For a `Put`, this is the new object, including the results of deferred
+    /// operations. For a `Delete`, it is the old object, or `None` if there was none.
     pub objects: Vec<Option<Arc<Object>>>,
 }
 
-/// Why a transaction was refused; nothing was written.
+/// The reason why a transaction was rejected. A rejected transaction writes nothing.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refused {
-    /// An object that must be absent is there.
+    /// An object that must be absent exists.
     #[error("{0} exists")]
     Exists(ObjectKey),
-    /// An object that must be there is not.
+    /// A required object does not exist.
     #[error("{0} is gone")]
     Gone(ObjectKey),
-    /// An object was written since it was read.
+    /// An object has been modified since it was read.
     #[error("{0} was modified")]
     Modified(ObjectKey),
     /// A required object is terminating, such as the Namespace of a new object.
     #[error("{0} is being deleted")]
     Terminating(ObjectKey),
-    /// A pool has nothing left.
+    /// A pool has no free values.
     #[error("pool {0} is exhausted")]
     Exhausted(String),
-    /// A value that was asked for belongs to another owner.
+    /// The requested value belongs to another owner.
     #[error("{value} of pool {pool} is taken")]
-    Taken {
-        /// The pool.
-        pool: String,
-        /// The value.
-        value: u64,
-    },
-    /// A value that was asked for is outside the pool's range.
+    Taken { pool: String, value: u64 },
+    /// The requested value is outside the pool's range.
     #[error("{value} is outside pool {pool}")]
-    OutOfRange {
-        /// The pool.
-        pool: String,
-        /// The value.
-        value: u64,
-    },
-    /// The transaction is invalid: it writes a key twice, a body is no object, or a deferred
-    /// operation names an unwritable place. The preparing code has a defect, and every member
-    /// refuses it alike.
+    OutOfRange { pool: String, value: u64 },
+    /// The transaction is invalid: it writes a key twice, a body is not an object, or a deferred
+    /// operation refers to a location that cannot be written. This indicates a bug in the code that
+    /// prepared it. All members reject it in the same way.
     #[error("the write of {0} is malformed")]
     Malformed(ObjectKey),
-    /// The transaction was made in another term.
+    /// The transaction was created in another term.
     #[error("made in term {made}, applied in term {applied}")]
     Term {
-        /// The term it was made in.
+        /// The term in which the transaction was created.
         made: u64,
-        /// The term it reached the log in.
+        /// The term in which it was appended to the log.
         applied: u64,
     },
 }
 
 impl Refused {
-    /// Whether the state has changed since the transaction was prepared. Preparing it again then
-    /// succeeds or finds the real problem.
+    /// Whether the state has changed since the transaction was prepared. If so, preparing it again
+    /// either succeeds or reveals the real problem.
     pub fn moved_on(&self) -> bool {
         matches!(
             self,

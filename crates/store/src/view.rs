@@ -1,5 +1,5 @@
-//! The view for readers: an immutable state at a revision, cheap to clone, with its indexes and the
-//! watch window behind it.
+//! The readers' view of the store: an immutable state at one revision, with its indexes and watch
+//! window. It is cheap to clone.
 
 use std::sync::Arc;
 use std::{fmt, iter};
@@ -15,25 +15,25 @@ use crate::root::Root;
 use crate::window::Window;
 use crate::{Applied, Refused, Transaction};
 
-/// A revision that is no longer kept.
+/// An error for a revision that is no longer retained.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("too old resource version: {asked} ({oldest})")]
 pub struct Expired {
-    /// The revision that was asked for.
+    /// The requested revision.
     pub asked: Revision,
-    /// The oldest that is kept.
+    /// The oldest revision that is still retained.
     pub oldest: Revision,
 }
 
 /// One change in the watch window.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Change {
-    /// The revision that made it.
+    /// The revision at which the change was made.
     pub revision: Revision,
-    /// The object before; `None` when it was created. For a deletion it carries the deletion's
-    /// revision, as watchers see it.
+    /// The previous object, or `None` for a creation. For a deletion, it carries the deletion's
+    /// revision, as watchers expect.
     pub old: Option<Arc<Object>>,
-    /// The object after; `None` when it was deleted.
+    /// The new object, or `None` for a deletion.
     pub new: Option<Arc<Object>>,
 }
 
@@ -78,7 +78,6 @@ impl View {
         &self.window
     }
 
-    /// The revision of this view.
     pub fn revision(&self) -> Revision {
         self.root.revision
     }
@@ -93,12 +92,11 @@ impl View {
         self.cache.registries.of(self)
     }
 
-    /// The object of a key.
     pub fn object(&self, key: &ObjectKey) -> Option<&Arc<Object>> {
         self.root.object(key)
     }
 
-    /// The objects of a resource in key order: in one namespace, or in all with `None`.
+    /// Lists the objects of a resource in key order, in one namespace or, with `None`, in all.
     pub fn list<'a>(
         &'a self,
         resource: &GroupResource,
@@ -107,7 +105,7 @@ impl View {
         self.list_from(resource, namespace, None)
     }
 
-    /// The same, behind the given namespace and name (exclusive): for `continue`.
+    /// Like [`Self::list`], but starts after the given namespace and name, as `continue` requires.
     pub fn list_after<'a>(
         &'a self,
         resource: &GroupResource,
@@ -129,15 +127,15 @@ impl View {
         }
     }
 
-    /// How many objects of a resource there are, in one namespace or in all.
+    /// Counts the objects of a resource in one namespace or in all.
     pub fn count(&self, resource: &GroupResource, namespace: Option<&str>) -> usize {
         self.root
             .table(resource)
             .map_or(0, |table| table.count(namespace))
     }
 
-    /// The [`stored_size`](crate::stored_size) of the objects of all resources, in one namespace or
-    /// in all. It reads a counter.
+    /// The total [`stored_size`](crate::stored_size) of all objects in one namespace or in all.
+    /// This only reads a counter.
     pub fn size(&self, namespace: Option<&str>) -> usize {
         namespace.map_or(self.root.size, |namespace| {
             self.root
@@ -148,17 +146,17 @@ impl View {
         })
     }
 
-    /// The bytes of all stored bodies.
+    /// The total size of all stored bodies.
     pub fn total_bytes(&self) -> usize {
         self.root.bytes
     }
 
-    /// The estimated bytes of the watch window.
+    /// The estimated size of the watch window.
     pub fn window_bytes(&self) -> usize {
         self.window().bytes()
     }
 
-    /// The estimated bytes of the cache behind [`Self::decode`].
+    /// The estimated size of the cache that [`Self::decode`] uses.
     pub fn cache_bytes(&self) -> usize {
         self.cache.bytes()
     }
@@ -173,7 +171,7 @@ impl View {
             .collect()
     }
 
-    /// The resources with a change after a revision, also those whose last object went.
+    /// The resources that changed after a revision, including those whose last object was deleted.
     pub fn changed_after(&self, after: Revision) -> impl Iterator<Item = &GroupResource> {
         self.root
             .tables()
@@ -181,19 +179,19 @@ impl View {
             .map(|(resource, _)| &**resource)
     }
 
-    /// The objects that name `owner` in their owner references, of any resource.
+    /// The objects of any resource that have `owner` in their owner references.
     pub fn owned_by<'a>(&'a self, owner: &Uid) -> Box<dyn Iterator<Item = &'a Arc<Object>> + 'a> {
         Box::new(self.root.owned_by(owner))
     }
 
-    /// The object with this uid.
     pub fn by_uid(&self, uid: &Uid) -> Option<&Arc<Object>> {
         self.root.by_uid(uid)
     }
 
-    /// The objects with this value of an indexed attribute, such as pods by `spec.nodeName`. Name a
-    /// label as `metadata.labels.` and its key. The empty value also matches an absent one. `None`
-    /// when the attribute is not indexed: then list and filter.
+    /// Returns the objects with this value of an indexed attribute, such as pods by
+    /// `spec.nodeName`. A label is written as `metadata.labels.<key>`. The empty value also matches
+    /// an absent one. Returns `None` if the attribute is not indexed, in which case the caller must
+    /// list and filter.
     pub fn by_attribute<'a>(
         &'a self,
         resource: &GroupResource,
@@ -202,6 +200,7 @@ impl View {
     ) -> Option<Box<dyn Iterator<Item = &'a Arc<Object>> + 'a>> {
         match self.root.table(resource) {
             Some(table) => Some(Box::new(table.by_attribute(attribute, value)?)),
+            // Indexes are created with the resource's first object, so consult the options instead.
             None => self
                 .root
                 .is_indexed(resource, attribute)
@@ -209,7 +208,7 @@ impl View {
         }
     }
 
-    /// [`Self::by_attribute`] for an attribute that every store indexes.
+    /// Like [`Self::by_attribute`], for an attribute that every store indexes.
     pub fn indexed<'a>(
         &'a self,
         resource: &GroupResource,
@@ -221,8 +220,8 @@ impl View {
             .flatten()
     }
 
-    /// The state at an earlier revision, as long as the window keeps it (its own window is empty).
-    /// A revision that is still to come is `Expired` too: wait for it first.
+    /// Returns the state at an earlier revision that is still in the window. The result's own
+    /// window is empty. A future revision also fails with `Expired`, so wait for it first.
     pub fn at(&self, revision: Revision) -> Result<Self, Expired> {
         if revision == self.root.revision {
             return Ok(self.clone());
@@ -237,10 +236,9 @@ impl View {
         ))
     }
 
-    /// The changes of a resource after a revision, oldest first, up to this view's revision. Each
-    /// transaction's changes have its revision; a resource without changes gives an empty list.
-    /// Only trimmed changes of this resource expire a revision, so a watch of a quiet resource
-    /// never expires.
+    /// Returns a resource's changes after a revision and up to this view's revision, oldest first.
+    /// Each change has the revision of its transaction. A revision only expires when changes of
+    /// this resource are trimmed, so a watch of a quiet resource never expires.
     pub fn changes_after(
         &self,
         resource: &GroupResource,
@@ -249,15 +247,15 @@ impl View {
         self.window.changes_after(resource, after)
     }
 
-    /// The revision of a resource's last change or of a later bump; zero if it never changed.
+    /// The revision of a resource's last change or of a later bump, or zero if there was neither.
     /// Watchers compare it to skip needless polls.
     pub fn last_change(&self, resource: &GroupResource) -> Revision {
         self.root.last_change(resource)
     }
 
-    /// A typed, read-only view of an object, out of a cache that is bounded in bytes and shared by
-    /// all views of a store. An object that does not decode is a defect of its writer; it is logged
-    /// and `None`.
+    /// Returns a typed, read-only view of an object from a size-limited cache that all views of a
+    /// store share. An object that cannot be decoded indicates a bug in its writer, so this logs an
+    /// error and returns `None`.
     pub fn decode<T: DeserializeOwned + Send + Sync + 'static>(
         &self,
         object: &Arc<Object>,
@@ -265,7 +263,7 @@ impl View {
         self.cache.decode(object)
     }
 
-    /// [`Self::object`] and [`Self::decode`] in one.
+    /// Looks up an object with [`Self::object`] and passes it to [`Self::decode`].
     pub fn typed<T: DeserializeOwned + Send + Sync + 'static>(
         &self,
         key: &ObjectKey,
@@ -275,8 +273,8 @@ impl View {
 
     /// The cluster's settings, or their defaults while none are stored.
     ///
-    /// If the stored ones cannot be decoded, those about security have their strictest values,
-    /// because the defaults allow the most.
+    /// If the stored settings cannot be decoded, the security settings take their strictest values,
+    /// because the defaults are the most permissive.
     pub fn settings(&self) -> ClusterSettings {
         let Some(stored) = self.object(&ClusterSettings::key()) else {
             return ClusterSettings::default();
@@ -297,7 +295,7 @@ impl View {
         attempt(&self.root, term, transaction).map(|outcome| outcome.applied)
     }
 
-    /// The held values of a pool, with their owners.
+    /// The allocated values of a pool, with their owners.
     pub fn allocations(&self, pool: &str) -> Vec<(u64, ObjectKey)> {
         self.root
             .pools

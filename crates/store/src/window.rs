@@ -1,8 +1,8 @@
-//! The watch window: the latest changes of every resource, and the way back to the root of every
-//! revision that made them.
+//! The watch window: the latest changes of every resource, and the undo data needed to reconstruct
+//! the root at each of their revisions.
 //!
-//! It is bounded by bytes and by the time of entries, and is trimmed from the oldest revision on.
-//! Every member trims alike, because it looks at nothing but entries and options.
+//! The window is limited by size and by the age of its entries, and is trimmed from the oldest
+//! revision. All members trim identically, because trimming depends only on entries and options.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,26 +16,27 @@ use crate::pools::Pools;
 use crate::root::Root;
 use crate::{Change, Expired};
 
-/// The estimated overhead of a step, and that of each change: the data parsed from the object.
-/// Without them a window of small objects would take many times its bound.
+/// The estimated overhead of a step and of each change, the latter for the data parsed from the
+/// object. Without them, a window of small objects would use many times its limit.
 const STEP_OVERHEAD: usize = 512;
 const CHANGE_OVERHEAD: usize = 3072;
-/// The revisions between two kept roots. A kept root makes the next write copy its path through
-/// every map, so most steps keep none.
+/// The number of revisions between two retained roots. Retaining a root forces the next write to
+/// copy its path through every map, so most steps do not retain one.
 const ROOT_EVERY: u64 = 256;
 
-/// The kept past of a store.
+/// The retained history of a store.
 #[derive(Clone, Debug)]
 pub(crate) struct Window {
-    /// By revision. The first is the oldest state that is kept; its own changes are not.
+    /// Sorted by revision. The first step is the oldest retained state, and its own changes are no
+    /// longer available.
     steps: Vector<Arc<Step>>,
     changes: OrdMap<Arc<GroupResource>, Arc<ResourceWindow>>,
-    /// The window has no change up to this revision, for any resource.
+    /// The window has no changes of any resource up to this revision.
     compacted: Revision,
     bytes: usize,
 }
 
-/// One changing transaction.
+/// One transaction that changed the state.
 #[derive(Debug)]
 pub(crate) struct Step {
     pub(crate) revision: Revision,
@@ -52,7 +53,7 @@ pub(crate) struct Step {
 pub(crate) struct Replaced {
     pub(crate) key: ObjectKey,
     pub(crate) object: Option<Arc<Object>>,
-    /// The last change of the key's resource; zero if it had no table.
+    /// The last change of the key's resource, or zero if it had no table.
     last_change: Revision,
 }
 
@@ -65,7 +66,6 @@ struct ResourceWindow {
 }
 
 impl Window {
-    /// A window that starts at a root.
     pub(crate) fn starting_at(root: &Root, time: Timestamp, compacted: Revision) -> Self {
         let revision = root.revision;
         let pools = root.pools.clone();
@@ -85,7 +85,7 @@ impl Window {
         }
     }
 
-    /// Takes the latest root to its next revision, and keeps the changes.
+    /// Applies `edits` to the latest root as its next revision, and records the changes.
     pub(crate) fn advance(&mut self, root: &mut Root, time: Timestamp, edits: Edits) {
         let revision = Revision(root.revision.0 + 1);
         root.revision = revision;
@@ -97,6 +97,7 @@ impl Window {
                 .table(&key.resource)
                 .map_or(Revision(0), |table| table.last_change);
             let old = root.replace(&key, new.clone(), revision);
+            // Deleting an object that does not exist is not a change.
             let Some(object) = new.as_ref().or(old.as_ref()) else {
                 continue;
             };
@@ -137,8 +138,8 @@ impl Window {
         }));
     }
 
-    /// Drops the steps beyond the bounds, up to revision `through` at most. The latest state always
-    /// stays.
+    /// Drops the oldest steps while the window exceeds its limits, but none after revision
+    /// `through`. The latest state always remains.
     pub(crate) fn trim(
         &mut self,
         now: Timestamp,
@@ -146,6 +147,8 @@ impl Window {
         bytes_max: usize,
         through: Revision,
     ) {
+        // Dropping the first step makes the second the oldest state, so it is the second step's
+        // changes that leave the window.
         while let Some(next) = self.steps.get(1).cloned()
             && next.revision <= through
             && (self.bytes > bytes_max || next.time + kept < now)
@@ -170,17 +173,17 @@ impl Window {
         }
     }
 
-    /// The estimated bytes of the kept changes.
+    /// The estimated size of the retained changes.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// The kept revisions, oldest first; the changes of the first are not kept.
+    /// The retained revisions, oldest first. The changes of the first are no longer available.
     pub(crate) fn steps(&self) -> &Vector<Arc<Step>> {
         &self.steps
     }
 
-    /// The state at a revision, and its time. The window undoes the steps from the next kept root,
+    /// Reconstructs the state and time at a revision by undoing steps from the next retained root,
     /// or from `latest`.
     pub(crate) fn at(
         &self,
@@ -251,20 +254,21 @@ impl Window {
             .map(|(resource, window)| (resource, window.floor))
     }
 
-    /// The oldest revision after which every change of a resource is kept.
+    /// The oldest revision after which all of a resource's changes are retained.
     fn floor(&self, resource: &GroupResource) -> Revision {
         self.changes
             .get(resource)
             .map_or(self.compacted, |window| window.floor.max(self.compacted))
     }
 
-    /// Says that changes of a resource up to a revision are not kept, as a snapshot does.
+    /// Records that a resource's changes up to `floor` are not retained. Restoring a snapshot uses
+    /// this.
     pub(crate) fn raise_floor(&mut self, resource: &GroupResource, floor: Revision) {
         let resource = self.resource(resource);
         Arc::make_mut(self.changes.entry(resource).or_default()).floor = floor;
     }
 
-    /// The key of a resource, shared with the map where it is there.
+    /// Returns a shared key for a resource, reusing the map's own if it has one.
     fn resource(&self, resource: &GroupResource) -> Arc<GroupResource> {
         self.changes
             .get_key_value(resource)
@@ -275,6 +279,8 @@ impl Window {
 impl ResourceWindow {
     /// The index of the first change after a revision.
     fn partition(&self, after: Revision) -> usize {
+        // Never returning `Equal` makes the search yield the partition point, even if several
+        // changes share a revision.
         let order = |change: &Change| {
             if change.revision <= after {
                 std::cmp::Ordering::Less
@@ -289,7 +295,7 @@ impl ResourceWindow {
 }
 
 impl Change {
-    /// The object after the change or, of a deletion, before it.
+    /// The object after the change, or before it for a deletion.
     pub fn object(&self) -> Option<&Arc<Object>> {
         self.new.as_ref().or(self.old.as_ref())
     }

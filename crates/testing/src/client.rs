@@ -1,4 +1,4 @@
-//! A client whose requests a test reads and disturbs, and the controller that uses it.
+//! A client whose requests a test can inspect and disrupt, and the controller that uses it.
 
 use std::fmt;
 use std::panic::AssertUnwindSafe;
@@ -20,15 +20,15 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use super::compare::Comparison;
 use super::quiet;
 
-/// The time of each request's way to the server. Without it a loop of requests would hold a virtual
-/// clock.
+/// The simulated latency of each request. Without it, a loop of requests would keep a virtual clock
+/// from advancing.
 const LATENCY: Duration = Duration::from_millis(5);
-/// A controller starts again after this time. The time doubles while the controller keeps ending by
-/// itself, as a kubelet's does.
+/// The initial delay before a controller restarts. As with a kubelet, it doubles while the
+/// controller keeps exiting on its own.
 const RESTART_MIN: Duration = Duration::from_secs(1);
 const RESTART_MAX: Duration = Duration::from_mins(5);
 
-/// Starts a controller. The future ends with the controller's result in words.
+/// Starts a controller. The future resolves to the controller's formatted result.
 pub type Start = Arc<dyn Fn(kube::Client) -> BoxFuture<'static, String> + Send + Sync>;
 
 pub fn boxed<F>(controller: impl Fn(kube::Client) -> F + Send + Sync + 'static) -> Start
@@ -49,7 +49,7 @@ pub(super) fn panic_text(panic: &(dyn std::any::Any + Send)) -> &str {
         .unwrap_or("no message")
 }
 
-/// An administrator in the process with [faults](Fault) of its own and a list of its requests. Each
+/// An in-process admin client with its own [faults](Fault) and a record of its requests. Each
 /// request takes 5 ms.
 ///
 /// ```
@@ -70,9 +70,9 @@ pub(super) fn panic_text(panic: &(dyn std::any::Any + Send)) -> &str {
 #[must_use = "a controller ends with its `TestClient`"]
 pub struct TestClient {
     link: Link,
-    /// Cancelling the token ends the current run of the controller.
+    /// Canceling the token stops the current run of the controller.
     controller: Option<(Arc<Mutex<CancellationToken>>, DropGuard)>,
-    /// The place in the journal up to which the test has taken the requests.
+    /// The position in the journal up to which the test has taken requests.
     taken: AtomicUsize,
 }
 
@@ -83,26 +83,27 @@ struct Link {
     user: Arc<str>,
 }
 
-/// A request of a [`TestClient`] for a resource. It prints as `patch deployments/status web: 200`.
+/// A resource request made by a [`TestClient`]. It displays as `patch deployments/status web: 200`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ClientRequest {
     /// The verb, as in RBAC.
     pub verb: &'static str,
-    /// The plural with its group and subresource, such as `deployments.apps/status`.
+    /// The plural resource name with its group and subresource, such as `deployments.apps/status`.
     pub resource: String,
-    /// Empty for a request that names no namespace.
+    /// The namespace, or empty if the request names none.
     pub namespace: String,
-    /// Empty for a request that names no object.
+    /// The object's name, or empty if the request names none.
     pub name: String,
-    /// The HTTP status; `None` while the client has no answer.
+    /// The HTTP status, or `None` if the client has not received a response.
     pub code: Option<u16>,
-    /// Whether the request has changed an object. A write of the stored values changes none.
+    /// Whether the request changed an object. Writing the values that are already stored changes
+    /// nothing.
     pub has_changed: bool,
 }
 
 impl ClientRequest {
-    /// Whether the verb is one that writes.
+    /// Returns whether the request is a write.
     pub fn is_write(&self) -> bool {
         self.subject().is_write()
     }
@@ -173,19 +174,19 @@ impl TestClient {
         &self.link.injector
     }
 
-    /// A `kube::Client` of this user. Unlike one from a kubeconfig, it does not repeat a request
-    /// after 429, 503 or 504.
+    /// Returns a `kube::Client` for this user. Unlike a client from a kubeconfig, it does not retry
+    /// after a 429, 503 or 504.
     pub fn client(&self) -> kube::Client {
         self.link.client(None)
     }
 
-    /// Adds a fault. It counts the requests or events that it selects from now on. If several
-    /// faults are due, the oldest happens.
+    /// Adds a fault, which starts counting matching requests or events now. If several faults are
+    /// due at once, the oldest one happens.
     ///
     /// # Errors
     ///
-    /// When the fault could never happen: its resource is unknown, its verb does not fit, or it
-    /// crashes a client without a controller. Also beyond 256 faults.
+    /// Fails if the fault could never happen, because its resource is unknown, its verb does not
+    /// apply, or it would crash a client that has no controller. Also fails beyond 256 faults.
     pub fn inject(&self, fault: Fault) -> ClusterResult<()> {
         let invalid = |why: String| Error::new(ErrorKind::Invalid, why);
         if fault.effect() == coracle_server::fault::Effect::Crash && self.controller.is_none() {
@@ -202,13 +203,13 @@ impl TestClient {
         self.injector().inject(vec![fault]).map_err(invalid)
     }
 
-    /// Removes all faults, and ends those of watches that are under way.
+    /// Removes all faults, including those that currently affect watches.
     pub fn heal(&self) {
         self.injector().heal();
     }
 
-    /// Ends the controller now. A second later it starts again without its memory. Does nothing
-    /// without a controller.
+    /// Stops the controller immediately. It restarts a second later without its in-memory state.
+    /// Does nothing if there is no controller.
     pub fn restart(&self) {
         if let Some((current, _)) = &self.controller {
             current
@@ -218,8 +219,8 @@ impl TestClient {
         }
     }
 
-    /// The requests since the last call, oldest first. The client keeps the last 100,000 requests
-    /// and events.
+    /// Returns the requests since the last call, oldest first. The client keeps the last 100,000
+    /// requests and events.
     pub fn take_requests(&self) -> Vec<ClientRequest> {
         let (records, end) = self.injector().journal(self.taken.load(Ordering::Relaxed));
         self.taken.store(end, Ordering::Relaxed);
@@ -249,16 +250,15 @@ impl TestClient {
         public.collect()
     }
 
-    /// Waits until no object has changed for `period`, and no restart or delayed request has been
-    /// under way.
+    /// Waits until `period` has passed without an object changing, a restart, or a delayed request.
     ///
-    /// Events, Leases and changes of times alone do not count. Choose a period longer than the
-    /// controller's delay after an error.
+    /// Events, Leases and changes that only affect timestamps do not count. Choose a period longer
+    /// than the controller's retry delay.
     ///
     /// # Errors
     ///
-    /// When that takes ten minutes more than three periods, or the client repeats a request 500
-    /// times without a pause. The error names the changing objects or the request.
+    /// Fails if the wait takes longer than three periods plus ten minutes, or if the client repeats
+    /// a request 500 times without a pause. The error names the changing objects or the request.
     pub async fn until_quiet(&self, period: Duration) -> ClusterResult<()> {
         self.until_quiet_by(period, &Comparison::default())
             .await
@@ -295,8 +295,8 @@ impl Link {
         });
         let sent = async {
             tokio::time::sleep(LATENCY).await;
-            // The server finishes a request that has arrived, even if the controller ends
-            // meanwhile.
+            // Once a request has arrived, the server finishes it even if the controller exits in
+            // the meantime.
             if ended.is_cancelled() {
                 None
             } else {
@@ -308,8 +308,8 @@ impl Link {
             }
         };
         match sent.await.filter(|_| !ended.is_cancelled()) {
-            // The tasks of an ended controller must not react to errors that a dead process would
-            // never see.
+            // Hang forever, because a stopped controller's tasks must not react to errors that a
+            // dead process would never see.
             None => std::future::pending().await,
             Some(response) if response.extensions().get::<Broken>().is_some() => {
                 Err(std::io::ErrorKind::ConnectionReset.into())
@@ -336,7 +336,9 @@ impl Link {
             let run = AssertUnwindSafe(async { start(self.client(Some(process.clone()))).await })
                 .catch_unwind();
             let ended = process.run_until_cancelled(run).await;
+            // Cut off any tasks that the controller has spawned.
             process.cancel();
+            // Reset the backoff after an injected crash or a long run.
             if ended.is_none() || began.elapsed() > 2 * RESTART_MAX {
                 back_off = RESTART_MIN;
             }

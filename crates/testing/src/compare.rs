@@ -1,4 +1,4 @@
-//! The states of runs, and their differences in words.
+//! Captures the states of runs and describes their differences.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,10 +11,10 @@ use coracle_store::{Change, View};
 
 use super::fields::{Flat, Placeholders, describe, pattern};
 
-/// The characters of a value that a difference shows.
+/// The maximum number of characters of a value that a difference shows.
 const VALUE_SHOWN: usize = 60;
 
-/// Follows the changes of a cluster, apart from Events and Leases.
+/// Follows a cluster's changes, except those to Events and Leases.
 pub(super) struct Changes(Revision);
 
 impl Changes {
@@ -50,7 +50,7 @@ pub struct State {
     pub(super) touched: BTreeSet<ObjectKey>,
     /// The deleted objects that had no owner.
     pub(super) deleted: BTreeSet<ObjectKey>,
-    /// How often the deletion of each claim has begun.
+    /// How many times each claim's deletion has started.
     claims_deleted: BTreeMap<ObjectKey, usize>,
 }
 
@@ -64,7 +64,7 @@ impl State {
         }
     }
 
-    /// Moves to a later view.
+    /// Advances to a later view.
     pub(super) fn follow(&mut self, view: View) {
         for Change { old, new, .. } in Changes::after(&self.view).next(&view) {
             self.touched.extend(
@@ -77,7 +77,7 @@ impl State {
             if new.is_none() && owners.is_empty() {
                 self.deleted.insert(old.key().clone());
             }
-            // The claim of an ephemeral volume goes with its pod.
+            // An ephemeral volume's claim is deleted with its pod, so it does not count.
             let is_claim = old.key().resource == PERSISTENT_VOLUME_CLAIMS
                 && owners.iter().all(|owner| owner.kind != "Pod");
             if is_claim && !old.is_terminating() && new.is_none_or(|new| new.is_terminating()) {
@@ -89,7 +89,7 @@ impl State {
         }
     }
 
-    /// The changed objects that exist.
+    /// Returns the changed objects that still exist.
     pub(super) fn objects(&self) -> impl Iterator<Item = &Object> {
         self.touched
             .iter()
@@ -98,7 +98,7 @@ impl State {
     }
 }
 
-/// Something wrong with a run.
+/// A problem found in a run.
 #[derive(Clone, Debug)]
 pub struct Problem {
     pub words: String,
@@ -128,8 +128,8 @@ impl Problem {
 #[derive(Clone, Debug)]
 pub struct Ignored {
     pub kind: String,
-    /// `/NAME`, `:FIELD`, both or nothing. RBAC names contain colons, so only an object's name
-    /// tells where the field begins.
+    /// `/NAME`, `:FIELD`, both or neither. RBAC names contain colons, so where the field starts can
+    /// only be determined from an object's name.
     rest: String,
 }
 
@@ -143,23 +143,23 @@ impl Ignored {
     }
 }
 
-/// What two states may differ in.
+/// The differences that are allowed between two states.
 #[derive(Clone, Debug, Default)]
 pub struct Comparison {
     pub ignored: Vec<Ignored>,
-    /// The resources whose names the controller draws at random, each with the names that it does
-    /// not draw.
+    /// The resources for which the controller picks random names, each with the names that are
+    /// fixed.
     drawn: BTreeMap<GroupResource, BTreeSet<ObjectKey>>,
-    /// The fields that differ between two runs without faults, and whether one of those lacks the
+    /// The fields that differ between two fault-free runs, and whether one of those runs lacks the
     /// field.
     varying: BTreeMap<ObjectKey, BTreeMap<String, bool>>,
 }
 
-/// Objects by their keys with placeholders. Objects with generated names share a key.
+/// Objects by key, with placeholders substituted. Objects with generated names share a key.
 type Groups = BTreeMap<ObjectKey, Vec<Flat>>;
 
-/// Whether Kubernetes' own controllers derive an object from another. Its history decides how many
-/// there are, and the other's status sums them up.
+/// Returns whether a built-in controller derives this object from another. The number of such
+/// objects depends on history, and the other object's status summarizes them anyway.
 pub(super) fn is_derived(object: &Object) -> bool {
     let key = object.key();
     let is_builtin = |version: &str| ["v1", "apps/v1", "batch/v1"].contains(&version);
@@ -182,7 +182,7 @@ pub(super) fn is_derived(object: &Object) -> bool {
 }
 
 impl Comparison {
-    /// The ignored fields of an object. `None` among them stands for the whole object.
+    /// Returns the ignored fields of an object. A `None` entry means the whole object.
     fn ignored_of(&self, view: &View, key: &ObjectKey) -> Vec<Option<&str>> {
         let fields = self.ignored.iter().filter_map(|Ignored { kind, rest }| {
             let rest = rest
@@ -230,7 +230,7 @@ impl Comparison {
         }
     }
 
-    /// The objects of both states that either run has changed.
+    /// Groups the objects that either run has changed, for each of the two states.
     fn groups(&self, states: [&State; 2]) -> [Groups; 2] {
         states.map(|state| {
             let placeholders = Placeholders::of(state.objects());
@@ -269,7 +269,7 @@ impl Comparison {
         })
     }
 
-    /// Learns what varies by chance, such as passwords, from the states of two runs without faults.
+    /// Learns what is random, such as passwords, by comparing the states of two fault-free runs.
     pub fn learn(&mut self, one: &[State], other: &[State]) {
         let pairs = |comparison: &Self| -> Vec<[Groups; 2]> {
             one.iter()
@@ -284,6 +284,7 @@ impl Comparison {
                 .flat_map(|pair| pair[run].keys())
                 .collect::<BTreeSet<_>>()
         });
+        // A name that only one run has must be random.
         for key in mine.symmetric_difference(&theirs) {
             let fixed = mine
                 .intersection(&theirs)
@@ -293,6 +294,7 @@ impl Comparison {
                 fixed.map(|fixed| (*fixed).clone()).collect(),
             );
         }
+        // Group again now that random names share a key, and note the fields that still differ.
         for [one, other] in pairs(self) {
             for (key, group) in one {
                 for (one, other) in group.iter().zip(other.get(&key).into_iter().flatten()) {
@@ -310,12 +312,12 @@ impl Comparison {
         }
     }
 
-    /// How the state of a run differs from that of the run without faults, the worst first.
+    /// Returns how a run's state differs from that of the fault-free run, worst first.
     pub(super) fn differences(&self, expected: &State, found: &State) -> Vec<Problem> {
         let problem = |key: &ObjectKey, words: &str| Problem::of(&found.view, key, words);
         let mut problems = Vec::new();
         for (key, count) in &found.claims_deleted {
-            // A claim that should be gone by now has no data to lose.
+            // A claim that should have been deleted by now has no data to lose.
             let is_wanted = expected.objects().any(|object| general_key(object) == *key);
             if is_wanted
                 && expected
@@ -384,7 +386,7 @@ fn general_key(object: &Object) -> ObjectKey {
     }
 }
 
-/// The finalizers that hold up the deletion of an object.
+/// Returns the finalizers that block an object's deletion.
 fn holding(flat: &Flat) -> Option<&String> {
     flat.get("metadata.finalizers")
         .filter(|_| flat.contains_key("metadata.deletionTimestamp"))

@@ -1,5 +1,5 @@
-//! An object as a flat list of fields, without what differs between any two runs: uids, times,
-//! generated names and addresses.
+//! Flattens an object into a list of fields, masking what differs between any two runs: UIDs,
+//! times, generated names and addresses.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use coracle_api::{Fields, Object, ObjectKey};
 use coracle_store::View;
 use serde_json::Value;
 
-/// Fields that count writes or restarts, or that the cluster assigns by chance or in order of
+/// Fields that count writes or restarts, or that the cluster assigns randomly or in order of
 /// arrival.
 const ASSIGNED: [&str; 19] = [
     "clusterIP",
@@ -31,13 +31,13 @@ const ASSIGNED: [&str; 19] = [
     "resourceVersion",
     "restartCount",
 ];
-/// The characters that the API server appends to a `generateName`.
+/// The number of characters that the API server appends to a `generateName`.
 const SUFFIX_BYTES: usize = 5;
 
-/// The values of an object as JSON, by paths such as `spec.containers[web].image`.
+/// An object's values as JSON, keyed by paths such as `spec.containers[web].image`.
 pub(super) type Flat = BTreeMap<String, String>;
 
-/// `Secret keys`, with the namespace unless that is `default`.
+/// Describes an object as in `Secret keys`, adding the namespace unless it is `default`.
 pub(super) fn describe(view: &View, key: &ObjectKey) -> String {
     let registry = view.registry();
     let kind = registry
@@ -49,7 +49,7 @@ pub(super) fn describe(view: &View, key: &ObjectKey) -> String {
     }
 }
 
-/// The name of an object with `*` for its generated part; `None` if no part is generated.
+/// Returns an object's name with `*` for the generated part, or `None` if nothing was generated.
 pub(super) fn pattern(object: &Object) -> Option<String> {
     const PREFIX: Fields =
         Fields::Only(&[("metadata", Fields::Only(&[("generateName", Fields::All)]))]);
@@ -59,7 +59,7 @@ pub(super) fn pattern(object: &Object) -> Option<String> {
     (object.key().name.len() >= (prefix.len() + SUFFIX_BYTES).min(63)).then(|| format!("{prefix}*"))
 }
 
-/// The generated names and the addresses of one state, each with the text that stands for it.
+/// The generated names and addresses of one state, each with its placeholder.
 #[derive(Default)]
 pub(super) struct Placeholders(Vec<(String, String)>);
 
@@ -87,7 +87,7 @@ impl Placeholders {
         Self(texts)
     }
 
-    /// A text with a placeholder for each uid, time, generated name and address.
+    /// Replaces each UID, time, generated name and address in a string with a placeholder.
     pub(super) fn replace(&self, text: &str) -> String {
         let mut replaced = String::with_capacity(text.len());
         let mut rest = text;
@@ -107,7 +107,7 @@ impl Placeholders {
         replaced
     }
 
-    /// The length and the placeholder of what a text begins with.
+    /// Returns the length and placeholder of the variable value at the start of `text`, if any.
     fn at_start(&self, text: &str) -> Option<(usize, &str)> {
         let has_form = |at: usize, form: &str| {
             let fits = |(wanted, found): (u8, u8)| match wanted {
@@ -152,7 +152,6 @@ impl Placeholders {
             .map(|(word, placeholder)| (word.len(), placeholder.as_str()))
     }
 
-    /// The fields of an object.
     pub(super) fn flatten(&self, object: &Object) -> Flat {
         const WANTED: Fields = Fields::Except(&[(
             "metadata",
@@ -175,8 +174,8 @@ impl Placeholders {
                     self.add(value, &format!("{path}{dot}{}", self.replace(name)), flat);
                 }
             }
-            // Finalizers and conditions are in the order of their arrival, and so may be any list
-            // of named items.
+            // Finalizers, conditions and other named items may be in order of arrival, so compare
+            // them regardless of position.
             Value::Array(items) if path == "metadata.finalizers" => {
                 let mut names: Vec<_> = items.iter().filter_map(Value::as_str).collect();
                 names.sort_unstable();

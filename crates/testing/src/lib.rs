@@ -1,5 +1,5 @@
-//! Tests of controllers: a client with faults of its own, and the parts of the search that tries one
-//! fault after another. `coracle::Search` is the public entry point, and orders the runs.
+//! Tools for testing controllers: a client with its own faults, and the parts of the search that
+//! tries one fault after another. `coracle::Search` is the public entry point and orders the runs.
 //!
 //! Read the modules in this order:
 //!

@@ -1,18 +1,18 @@
-//! The typed objects of one moment, for the invariants of a search.
+//! A typed snapshot of the cluster's objects, for the invariants of a search.
 
 use coracle_api::{Object, ObjectKey, Resource};
 use coracle_store::View;
 use serde::de::DeserializeOwned;
 
-/// The cluster's objects at one moment. A custom object has its stored version.
+/// A snapshot of the cluster's objects. Custom objects are in their stored version.
 ///
-/// A method panics when an object does not fit its type. `Search::invariant` has an
-/// example.
+/// The methods panic if an object does not deserialize into the requested type. See
+/// `Search::invariant` for an example.
 #[derive(Debug)]
 pub struct Objects<'a>(pub(super) &'a View);
 
 impl Objects<'_> {
-    /// The object `web`, or with a namespace `shop/web`.
+    /// Returns an object by name, written as `web` or with a namespace as `shop/web`.
     pub fn get<K: kube::Resource<DynamicType = ()> + DeserializeOwned>(
         &self,
         name: &str,
@@ -29,7 +29,7 @@ impl Objects<'_> {
         Some(decode(&resource, object))
     }
 
-    /// The objects of a kind in all namespaces.
+    /// Returns the objects of a kind in all namespaces.
     pub fn list<K: kube::Resource<DynamicType = ()> + DeserializeOwned>(&self) -> Vec<K> {
         let Some(resource) = self.resource::<K>() else {
             return Vec::new();

@@ -1,4 +1,4 @@
-//! The faults that a search tries: a few at each write and each event of a run without faults.
+//! Plans the faults that a search tries: a few for each write and each event of a fault-free run.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use coracle_base::Rng;
 use coracle_server::fault::injector::{Exchange, Record, Recorded};
 use coracle_server::fault::{Effect, Fault};
 
-/// The longest time for which a fault holds a watch in each step. It ends a step that waits for the
+/// The longest that a fault holds a watch in each step. This unblocks a step that waits for the
 /// controller.
 const HOLD_MAX: Duration = Duration::from_mins(1);
 
@@ -23,8 +23,8 @@ pub fn exchanges(journal: &[Record]) -> impl Iterator<Item = (usize, &Exchange)>
     })
 }
 
-/// The single faults, those within one step first. `other` is the journal of a run with another
-/// seed, which shows the random names.
+/// Returns the single faults, starting with those that stay within one step. `other` is the journal
+/// of a run with another seed, which reveals the random names.
 pub fn singles(journal: &[Record], other: &[Record], last_step: usize) -> Vec<Fault> {
     let all: Vec<_> = exchanges(journal).collect();
     let names: BTreeSet<_> = exchanges(other)
@@ -35,7 +35,7 @@ pub fn singles(journal: &[Record], other: &[Record], last_step: usize) -> Vec<Fa
         let subject = &exchange.subject;
         let mut kinds = Vec::new();
         if subject.resource == LEASES.to_string() {
-            // An election renews its Lease every few seconds, and would fill the search.
+            // Leader election renews its Lease every few seconds, which would flood the search.
         } else if subject.is_write() {
             let has_changed = exchange.outcome.has_changed;
             kinds.extend(has_changed.then(Fault::crash));
@@ -45,7 +45,8 @@ pub fn singles(journal: &[Record], other: &[Record], last_step: usize) -> Vec<Fa
         } else if subject.is_event() {
             let hold = |effect, steps| Fault::for_steps(effect, steps, HOLD_MAX * (steps + 1));
             kinds.extend([hold(Effect::Lag, 0), hold(Effect::Relist, 0)]);
-            // A controller that never hears of an object rightly does nothing for it.
+            // If an object is created and deleted while the watch is held, the controller never
+            // sees it and is right to do nothing.
             let ends_next = |&(at, later): &(usize, &Exchange)| {
                 at == step + 1
                     && later.is_terminating
@@ -64,6 +65,8 @@ pub fn singles(journal: &[Record], other: &[Record], last_step: usize) -> Vec<Fa
         }
         for kind in kinds {
             let mut fault = kind.verb(subject.verb).resource(&subject.resource);
+            // Select by name only if the other run used it too, since a random name would not
+            // recur.
             if !subject.name.is_empty() && names.contains(&subject.name) {
                 fault = fault.name(&subject.name);
             }
@@ -78,7 +81,7 @@ pub fn singles(journal: &[Record], other: &[Record], last_step: usize) -> Vec<Fa
     faults
 }
 
-/// Random pairs of different faults. There are none of fewer than two faults.
+/// Returns random pairs of different faults, or nothing if there are fewer than two faults.
 pub fn pairs(singles: &[Fault], count: usize, seed: u64) -> impl Iterator<Item = Vec<Fault>> {
     let mut rng = Rng::seeded(seed);
     let length = singles.len() as u64;

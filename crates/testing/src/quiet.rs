@@ -12,13 +12,12 @@ use tokio::time::Instant;
 use super::compare::{Changes, Comparison};
 use super::fields::describe;
 
-/// How often the wait looks. Looking at each change would compare many states that a later one
-/// replaces.
+/// The polling interval. Checking every change would compare many states that are soon replaced.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// How much longer than three periods the wait lasts.
+/// The timeout is three quiet periods plus this.
 const QUIET_WAIT: Duration = Duration::from_mins(10);
-/// A client that does not pause for this long is in a loop after so many equal requests, or so many
-/// of any kind.
+/// The shortest gap that counts as a pause. Without one, a client is considered to be looping after
+/// `REPEATS_MAX` identical requests or `BURST_MAX` requests of any kind.
 const PAUSE_MIN: Duration = Duration::from_millis(500);
 const REPEATS_MAX: usize = 500;
 const BURST_MAX: usize = 20_000;
@@ -34,7 +33,7 @@ struct Burst {
 }
 
 impl Burst {
-    /// Counts a record. Fails when the client is in a loop.
+    /// Counts a record. Fails if the client is looping.
     fn add(&mut self, record: &Record) -> Result<(), String> {
         let Some(request) = record
             .exchange()
@@ -128,7 +127,7 @@ pub(super) async fn wait(
     }
 }
 
-/// The objects and fields of the last changes.
+/// Describes the objects and fields affected by the last changes.
 fn changing(view: &coracle_store::View, changes: &[Change], comparison: &Comparison) -> String {
     let words = changes
         .iter()

@@ -14,13 +14,14 @@ use super::run::{Run, Step};
 /// The environment variable with the plan to replay.
 pub const REPLAY: &str = "CORACLE_REPLAY";
 
-/// The most problems that a report names.
+/// The maximum number of problems that a report lists.
 const PROBLEMS_SHOWN: usize = 8;
-/// The lines of a timeline before its first fault, and the most lines of all.
+/// How many lines a timeline shows before its first fault. `LINES_SHOWN` limits the total.
 const LINES_BEFORE: usize = 6;
 const LINES_SHOWN: usize = 30;
 
-/// The report of a run. `usual` is a run without faults, and `None` when this is one itself.
+/// Renders the report of a run. `usual` is a fault-free run to compare with, or `None` if `run` is
+/// that run.
 pub fn report(steps: &[Step], run: &Run, problems: &[Problem], usual: Option<&Run>) -> String {
     let faults: Vec<_> = exchanges(&run.journal)
         .filter_map(|(_, exchange)| fault_words(exchange))
@@ -74,6 +75,7 @@ pub fn report(steps: &[Step], run: &Run, problems: &[Problem], usual: Option<&Ru
         .filter(|name| *name != "main")
         .map(|name| format!(" {name}"))
         .unwrap_or_default();
+    // The plan is printed inside single quotes, for pasting into a shell.
     let plan = plan_text(&run.happened).replace('\'', r"'\''");
     let _ = write!(
         text,
@@ -101,14 +103,15 @@ fn step_words(steps: &[Step], step: usize) -> String {
     }
 }
 
-/// The fault at a request or an event, as a clause.
+/// Describes the fault at a request or event, as a clause.
 fn fault_words(exchange: &Exchange) -> Option<String> {
     let fault = exchange.fault.as_ref()?;
     let subject = &exchange.subject;
     Some(describe(fault, subject))
 }
 
-/// The writes to the wrong objects' resources that the two runs make a different number of times.
+/// Describes the writes that the two runs make a different number of times, among those to the
+/// resources with problems.
 fn other_writes(run: &Run, usual: &Run, problems: &[Problem]) -> Vec<String> {
     let resources: Vec<_> = problems
         .iter()
@@ -148,7 +151,7 @@ fn times(count: usize) -> String {
     }
 }
 
-/// A request or an event as a line of the timeline; `None` if it explains nothing.
+/// Formats a request or event as a timeline line. Returns `None` if it is irrelevant.
 fn line(exchange: &Exchange) -> Option<String> {
     let Exchange {
         subject,
@@ -183,7 +186,7 @@ fn timeline(steps: &[Step], run: &Run) -> String {
         seconds: f32,
         words: String,
         count: usize,
-        /// Whether it stays in a shortened timeline.
+        /// Whether the line is always shown, even in a shortened timeline.
         is_kept: bool,
     }
     let mut lines = Vec::<Line>::new();
@@ -217,6 +220,8 @@ fn timeline(steps: &[Step], run: &Run) -> String {
             }),
         }
     }
+    // Start at the step of the first fault. Show the lines around that fault and the last few, and
+    // elide the rest.
     let (from, fault) = first.unwrap_or((0, 0));
     let near = fault.saturating_sub(LINES_BEFORE)..fault + LINES_SHOWN - 2 * LINES_BEFORE;
     let mut text = Vec::new();

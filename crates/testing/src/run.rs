@@ -28,7 +28,8 @@ use super::compare::{Comparison, Problem, State, is_derived};
 use super::objects::Objects;
 use super::plans::exchanges;
 
-/// After this quiet time a run goes on to the next step, if its state is the expected one.
+/// How long a run must be quiet before it moves to the next step, provided that its state is as
+/// expected.
 const SHORT_QUIET: Duration = Duration::from_secs(10);
 
 pub type StepResult = Result<(), Box<dyn std::error::Error>>;
@@ -44,12 +45,12 @@ pub struct Step {
 
 pub struct Invariant {
     pub name: String,
-    /// Whether it holds after every change, and not only after each step.
+    /// Whether the invariant must hold after every change, not just after each step.
     pub is_continuous: bool,
     pub holds: Box<dyn Fn(&Objects<'_>) -> bool + Send + Sync>,
 }
 
-/// What all runs of a search share.
+/// The setup shared by all runs of a search.
 pub struct Scenario {
     pub start_cluster: StartCluster,
     pub controller: Start,
@@ -64,21 +65,21 @@ pub struct Scenario {
 pub struct Run {
     pub(super) began: Instant,
     pub journal: Vec<Record>,
-    /// The state after each step, in a run that expects none.
+    /// The state after each step. It is only recorded in a run without expected states.
     pub states: Vec<State>,
-    /// Whether the run has expected the states of another.
+    /// Whether the run was compared with the states of another.
     pub(super) is_compared: bool,
-    /// The faults of the plan that have happened.
+    /// The faults of the plan that actually happened.
     pub happened: Vec<Fault>,
     pub verdict: Verdict,
-    /// The step at which the run has ended.
+    /// The step at which the run ended.
     pub step: usize,
 }
 
 pub enum Verdict {
     Passed,
-    /// A step failed while a watch was held. It may have needed the controller's work, so the run
-    /// proves nothing.
+    /// A step failed while a watch was held. It may have depended on the controller's work, so the
+    /// run is inconclusive.
     Void,
     Failed(Vec<Problem>),
 }
@@ -89,7 +90,7 @@ impl From<String> for Verdict {
     }
 }
 
-/// A run under way.
+/// A run in progress.
 struct Running<'a> {
     scenario: &'a Scenario,
     cluster: &'a Arc<MemberSet>,
@@ -98,12 +99,12 @@ struct Running<'a> {
 }
 
 impl Scenario {
-    /// Runs all steps, and compares the state after each with `expected`. Without that the run
-    /// waits the whole quiet period each time.
+    /// Runs all steps, and compares the state after each with `expected`. Without `expected`, the
+    /// run waits for the full quiet period after every step.
     ///
-    /// The runtime ends with the run, and with it every task of the controller.
+    /// The runtime is dropped at the end of the run, which stops all of the controller's tasks.
     pub fn run(&self, seed: u64, plan: &[Fault], expected: Option<&[State]>) -> Result<Run, Error> {
-        // kube-rs draws the jitter of its back-off from this thread's generator.
+        // kube-rs takes its backoff jitter from this thread's generator.
         fastrand::seed(seed);
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
@@ -148,7 +149,7 @@ impl Scenario {
 }
 
 impl Running<'_> {
-    /// Follows every change, and ends only when a continuous invariant breaks.
+    /// Follows every change, and only returns when a continuous invariant is violated.
     async fn follow(&self) -> String {
         loop {
             let mut views = self.cluster.server().replica.views.clone();
@@ -162,7 +163,7 @@ impl Running<'_> {
                     break;
                 }
             }
-            // A step has stopped the member, and perhaps all others.
+            // A step has stopped this member, and perhaps all others, so wait and try again.
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     }
@@ -173,7 +174,7 @@ impl Running<'_> {
             .invariants
             .iter()
             .filter(move |one| one.is_continuous == is_continuous);
-        // A member that starts again shows an empty view, which was never the cluster's state.
+        // A restarting member briefly shows an empty view, which was never the cluster's state.
         invariants
             .filter(move |_| view.revision().0 > 0)
             .filter_map(move |Invariant { name, holds, .. }| {
@@ -227,8 +228,8 @@ impl Running<'_> {
             if expected.is_some() {
                 let short = SHORT_QUIET.min(*quiet_period);
                 let mut state = self.quiet(short).await?;
-                // A user waits for a deletion before the next step, which may create the object
-                // again.
+                // Let a deletion finish, as a user would, because the next step may recreate the
+                // object.
                 if injector
                     .end_step(is_last || state.objects().any(coracle_api::Object::is_terminating))
                 {
@@ -237,7 +238,8 @@ impl Running<'_> {
                 if injector.is_holding() && !is_last {
                     continue;
                 }
-                // The retry after a fault may come late, and only then do its damage.
+                // Skip the long wait only if no fault happened since the last check. A retry after
+                // a fault may come late, and only then do its damage.
                 if injector.disturbed() == checked && self.problems(&state, expected).is_empty() {
                     continue;
                 }
@@ -265,7 +267,7 @@ impl Running<'_> {
             .collect()
     }
 
-    /// The objects that should be gone at the end of a run, judged without a second run.
+    /// Finds objects that should be gone at the end of a run. This check needs no second run.
     fn remains(&self, state: &State) -> Vec<Problem> {
         let journal = self.controller.injector().journal(0).0;
         let mut watched = BTreeSet::new();
@@ -284,7 +286,8 @@ impl Running<'_> {
                 &[&key.resource.to_string(), &*key.namespace, &key.name].map(str::to_owned),
             )
         };
-        // The controller's input: objects without an owner that it watches and has not made.
+        // The controller's input consists of the ownerless objects that it watches but did not
+        // create.
         let is_input =
             |key: &ObjectKey| watched.contains(&key.resource.to_string()) && !is_created(key);
         let emptied: BTreeSet<_> = state
@@ -297,8 +300,8 @@ impl Running<'_> {
             || state.objects().any(|object| {
                 emptied.contains(&object.key().resource) && !is_created(object.key())
             });
-        // A reference alone proves nothing: the garbage collector ignores one that it cannot
-        // resolve.
+        // An owner reference alone is not enough, because the garbage collector ignores one that it
+        // cannot resolve.
         let exists = |uid| {
             state
                 .objects()

@@ -1,4 +1,4 @@
-//! Why a PersistentVolumeClaim has no volume, or does not go away.
+//! Explains why a PersistentVolumeClaim has no volume, or why its deletion is stuck.
 
 use coracle_api::resources::{NODES, PERSISTENT_VOLUMES, PODS, STORAGE_CLASSES};
 use coracle_api::storage;
@@ -41,8 +41,8 @@ pub(crate) fn find(sight: &Sight<'_>, claim: PersistentVolumeClaim<'_>) -> Findi
     })
 }
 
-/// A local volume whose node is lost or removed. The advice begins with the way that loses nothing,
-/// and ends with the one that loses all.
+/// Explains a local volume whose node is lost or removed. The advice is ordered from the option
+/// that loses no data to the one that loses all of it.
 fn out_of_reach(sight: &Sight<'_>, claim: PersistentVolumeClaim<'_>) -> Option<Finding> {
     let volume = sight
         .object(PERSISTENT_VOLUMES, "", claim.spec().volume_name())
@@ -88,7 +88,7 @@ fn out_of_reach(sight: &Sight<'_>, claim: PersistentVolumeClaim<'_>) -> Option<F
     })
 }
 
-/// A volume that was created for a restore, which has failed or still runs. Its pods wait until one
+/// Explains a volume whose restore has failed or is still running. Its pods wait until a restore
 /// succeeds.
 fn unfinished_restore(sight: &Sight<'_>, claim: PersistentVolumeClaim<'_>) -> Option<Finding> {
     let object = sight
@@ -122,8 +122,8 @@ fn restore_command(claim: PersistentVolumeClaim<'_>, node: &str) -> String {
     )
 }
 
-/// The node of a full member that can take a restored claim. Only the user can decide to trust a
-/// worker with the files.
+/// Returns a full member's node that can take a restored claim. Workers are not suggested, because
+/// only the user can decide to trust one with the files.
 fn spare_node(sight: &Sight<'_>) -> Option<String> {
     let full = sight
         .members?

@@ -1,5 +1,5 @@
-//! Why a container is not ready: its image, its configuration, its probes, or the way that it
-//! ended.
+//! Explains why a container is not ready: its image, its configuration, its probes, or how it
+//! terminated.
 
 use std::time::Duration;
 
@@ -17,29 +17,29 @@ use crate::finding::{Finding, Weight};
 use crate::value::{Reported, counted, scope, target, word};
 use crate::{Log, Sight, crash};
 
-/// How many containers of one pod are examined.
+/// The maximum number of containers to examine in one pod.
 const EXAMINED_MAX: usize = 16;
-/// How many ended instances a node keeps the logs of, beside the first failure.
+/// The number of terminated instances whose logs a node keeps, in addition to the first failure.
 const ENDED_KEPT: i64 = 5;
-/// After a run of this length a kubelet forgets a container's crashes.
+/// A kubelet forgets a container's crashes after it has run for this long.
 const STABLE_AFTER: Duration = Duration::from_mins(10);
-/// By how much two runs may differ that end for the same cause.
+/// How much the durations of two runs may differ if they crash for the same reason.
 const RUN_SLACK: Duration = Duration::from_secs(5);
-/// For this long a start has no result: the program may yet listen, or crash.
+/// How long the outcome of a start is undecided: the program may still begin to listen, or crash.
 const STARTING_FOR: Duration = Duration::from_secs(5);
-/// How many parts of a failed pull's message are shown.
+/// The maximum number of parts to show from the message of a failed pull.
 const PULL_ERRORS_MAX: usize = 4;
-/// The reason of the states and of the Event that the action `RestartAllContainers` causes.
+/// The reason in the container states and the Event that result from `RestartAllContainers`.
 const RESTARTING_ALL: &str = "RestartingAllContainers";
 /// The reason of the Event about a guest that trapped in a request or a call.
 pub(crate) const HANDLER_FAILED: &str = "HandlerFailed";
-/// For this long that Event counts. A node repeats it after five minutes if the guest goes on
-/// trapping.
+/// How long a `HandlerFailed` Event stays relevant. A node repeats it after five minutes if the
+/// guest keeps trapping.
 const HANDLER_FAILURE_COUNTS_FOR: Duration = Duration::from_mins(10);
 /// The exit code of a guest that trapped.
 const TRAPPED: i64 = 134;
 
-/// The Events of a pod that are about one container.
+/// Returns the pod's Events that concern one container.
 pub(crate) fn events_of<'a>(
     status: ContainerStatus<'_>,
     events: &'a [Value],
@@ -51,8 +51,8 @@ pub(crate) fn events_of<'a>(
         .filter(move |event| event.involved_object().field_path().ends_with(&path))
 }
 
-/// Whether a container has crashed repeatedly and has not yet outlived its last instance. It may be
-/// ready meanwhile.
+/// Returns whether a container has crashed repeatedly and has not yet run longer than its previous
+/// instance. It may be ready in the meantime.
 pub(crate) fn is_between_crashes(sight: &Sight<'_>, status: ContainerStatus<'_>) -> bool {
     let last = status.last_state().terminated();
     let times = [
@@ -70,14 +70,15 @@ pub(crate) fn is_between_crashes(sight: &Sight<'_>, status: ContainerStatus<'_>)
         && sight.now.saturating_since(running) < lasted + RUN_SLACK
 }
 
-/// Whether an Event with the reason [`HANDLER_FAILED`] is new enough to count.
+/// Returns whether a [`HANDLER_FAILED`] Event is recent enough to be relevant.
 pub(crate) fn still_counts(sight: &Sight<'_>, failure: Event<'_>) -> bool {
     failure
         .last_timestamp()
         .is_some_and(|at| sight.now.saturating_since(at) < HANDLER_FAILURE_COUNTS_FOR)
 }
 
-/// The Event about a recent trap in a request or a call of the container's running instance.
+/// Returns the Event for a recent trap while the container's running instance handled a request or
+/// call.
 fn handler_failure<'a>(
     sight: &Sight<'_>,
     status: ContainerStatus<'_>,
@@ -93,7 +94,8 @@ pub(crate) fn is_recent(sight: &Sight<'_>, start: Option<Timestamp>) -> bool {
     start.is_some_and(|start| sight.now.saturating_since(start) < STARTING_FOR)
 }
 
-/// The first container that fails, or else the first one that is on its way.
+/// Returns the finding for the first failing container, or else for the first one that is still
+/// starting.
 pub(crate) fn worst(sight: &Sight<'_>, pod: Pod<'_>, events: &[Value]) -> Option<Finding> {
     let is_done = |status: ContainerStatus<'_>| {
         status
@@ -124,6 +126,8 @@ pub(crate) fn worst(sight: &Sight<'_>, pod: Pod<'_>, events: &[Value]) -> Option
             .find(),
         )
     });
+    // `min_by_key` returns the first of several equal elements, whereas `max_by_key` would return
+    // the last.
     findings.min_by_key(|finding| std::cmp::Reverse(finding.weight))
 }
 
@@ -184,7 +188,7 @@ impl Examined<'_> {
                 Finding::waiting(format!("Container {name} is starting: {said}."))
             }
             "ContainerCreating" | "PodInitializing" | "" => {
-                // A later step shows that an earlier failure is over.
+                // Events are newest first, so a later step hides a failure that has been resolved.
                 let steps = [
                     "FailedMount",
                     "FailedCreatePodSandBox",
@@ -233,7 +237,7 @@ impl Examined<'_> {
         let said = said
             .split_once("ErrImagePull: ")
             .map_or(said, |(_, cause)| cause);
-        // The image's own name must not decide.
+        // Remove the image's name, so that words in it cannot match the phrases below.
         let rest = said
             .split(' ')
             .filter(|part| !part.contains(image) || !part.contains(['/', ':', '"']));
@@ -283,7 +287,8 @@ impl Examined<'_> {
                 "Check the image's name, and that the node reaches the registry.",
             )
         };
-        // Each runtime adds its own error, and one line would cut them off.
+        // Each runtime adds its own error. Show them separately, because a single line would be
+        // truncated.
         let errors = said
             .splitn(PULL_ERRORS_MAX, "; ")
             .map(|error| format!("The node says: {error}."));
@@ -298,7 +303,7 @@ impl Examined<'_> {
             );
         }
         let finding = finding.advise(remedy);
-        // An imported image serves no volume.
+        // Image volumes cannot use imported images, so do not suggest an import.
         if of_volume.is_some() {
             return finding;
         }
@@ -322,7 +327,8 @@ impl Examined<'_> {
             .any(|secret| !spec.image_pull_secrets().json().contains(secret))
     }
 
-    /// The node's message names a missing object, so this rule reads no Secret.
+    /// Explains why a container cannot start. The node's message names any missing object, so there
+    /// is no need to read a Secret.
     fn cannot_start(&self, said: &str) -> Finding {
         let name = self.name;
         let scope = scope(self.pod.json());
@@ -369,6 +375,7 @@ impl Examined<'_> {
         } else {
             "startup"
         };
+        // A probe failure right after the start is normal and not worth reporting.
         let is_new = is_recent(self.sight, self.status.state().running().started_at());
         let Some(failure) = self.probe_failure(probe).filter(|_| !is_new) else {
             let finding = Finding::waiting(format!(
@@ -393,13 +400,14 @@ impl Examined<'_> {
             .advise("Check that the probe names the port and path that the program serves.")
     }
 
-    /// The container runs, and may be ready, but its guest traps in requests or calls.
+    /// Explains a container that is running, and may be ready, but whose guest traps in requests or
+    /// calls.
     fn fails_requests(&self, failure: Event<'_>) -> Finding {
         let name = self.name;
         let trap = failure.said();
         let quote = self.log("").and_then(|log| crash::before_trap(&log.lines));
         let fails = format!("The handler of container {name} fails");
-        // A handler prints for other requests too, so an ordinary line explains nothing.
+        // The log also has output from other requests, so quote only a line that reports an error.
         let cause = match quote.filter(|quote| quote.is_error) {
             Some(quote) if quote.explains(trap) => {
                 format!("{fails} after it prints: {}", quote.text)
@@ -415,7 +423,7 @@ impl Examined<'_> {
             )
     }
 
-    /// The log that the driver has read for this value of the parameter `instance`.
+    /// Returns the log that the driver has read for this value of the `instance` parameter.
     fn log(&self, parameter: &str) -> Option<&Log> {
         let pod = self.pod.metadata().name();
         self.sight
@@ -442,7 +450,7 @@ impl Examined<'_> {
             .map(|said| format!("{said}."))
     }
 
-    /// `readiness probe (GET /healthz on port 80)`
+    /// Describes a probe, as in `readiness probe (GET /healthz on port 80)`.
     fn probe(&self, kind: &str) -> String {
         let probe = match kind {
             "startup" => self.spec.startup_probe(),
@@ -485,8 +493,8 @@ impl Examined<'_> {
         }
     }
 
-    /// One container's exit restarts the pod, and the node kills the others. The Event names that
-    /// container; without it, the rules do.
+    /// Explains a restart of all containers, which one container's exit triggers. The Event
+    /// identifies that container. If there is no Event, the restart rules do.
     fn restarted_with_all(&self, end: ContainerStateTerminated<'_>) -> Finding {
         let name = self.name;
         let code = end.exit_code();
@@ -515,10 +523,10 @@ impl Examined<'_> {
         .advise("Remove the cause of the exit, or change restartPolicyRules.")
     }
 
-    /// The node ended the instance because of a probe or a hook.
+    /// Explains an instance that the node killed because a probe or hook failed.
     fn killed(&self, end: ContainerStateTerminated<'_>) -> Option<Finding> {
-        // A node limits the rate of a pod's Events, so the last kill may have none. Then the exit
-        // code must fit a stop.
+        // A node rate-limits a pod's Events, so the latest kill may have none. Accept an older
+        // Event only if the exit code is consistent with being stopped.
         let was_stopped = matches!(end.exit_code(), 0 | 137 | 143);
         let kill = events_of(self.status, self.events)
             .find(|event| event.reason() == "Killing")
@@ -551,6 +559,8 @@ impl Examined<'_> {
             ))
             .advise("Keep a server in the foreground. Run a program that ends as a Job.");
         }
+        // Instance "1" is the most recently terminated one. Its log is absent until the driver has
+        // read it.
         let log = self.log("1");
         let lines = log.map_or(&[][..], |log| &log.lines);
         let has_trapped = code == TRAPPED && crash::has_trap(lines);
@@ -591,7 +601,7 @@ impl Examined<'_> {
         )
     }
 
-    /// The instances whose logs the node may have, the oldest first.
+    /// Lists the instances whose logs the node may have, oldest first.
     fn logs(&self) -> Vec<Log> {
         let runs = self.status.state().running().exists();
         let ended = self.status.restart_count().saturating_add(i64::from(!runs));

@@ -6,12 +6,12 @@
 
 use crate::value::line;
 
-/// How many lines at the end of a program's output may explain its crash, without counting stacks.
-/// Older errors were survived.
+/// How many of the last lines of output, not counting stack traces, may explain a crash. The
+/// program evidently survived any older errors.
 const RECENT_MAX: usize = 15;
-/// How many lines of a log an explanation shows.
+/// The maximum number of log lines that an explanation shows.
 const SHOWN_MAX: usize = 15;
-/// How many lines of a Rust panic's message are quoted. `assert_eq!` prints three.
+/// The maximum number of lines to quote from a Rust panic message. `assert_eq!` prints three.
 const PANIC_LINES_MAX: usize = 3;
 
 /// The first line of the node's report about a trap contains one of these.
@@ -20,7 +20,7 @@ const TRAP_REPORTS: [&str; 3] = [
     "a call failed: ",
     "error while executing at wasm backtrace:",
 ];
-/// The node's line about a request that a trap has ended contains one of these, after the method
+/// The node's log line for a request that a trap aborted contains one of these, after the method
 /// and the path.
 const FAILED_REQUESTS: [&str; 2] = [
     ": the guest ended without an answer",
@@ -30,32 +30,33 @@ const FAILED_REQUESTS: [&str; 2] = [
 /// code.
 const PYTHON_GLUE_PANIC: &str = "Python function threw an unexpected exception";
 
-/// The words of a program about its failure.
+/// The part of a program's output that describes its failure.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Quote {
-    /// The index of the line in the log at which the words begin.
+    /// The index of the log line where the quote starts.
     index: usize,
     pub(crate) text: String,
-    /// Whether the words name an error. Otherwise they are only the last that the program printed.
+    /// Whether the quote reports an error. If not, it is just the last line that the program
+    /// printed.
     pub(crate) is_error: bool,
 }
 
 impl Quote {
-    /// Whether the words say more than the message of the trap after them.
+    /// Returns whether the quote is more informative than the message of the trap that followed it.
     ///
-    /// A program that has reported an error aborts with the instruction `unreachable`. Any other
-    /// trap took it by surprise.
+    /// A program that has reported an error aborts with the `unreachable` instruction. Any other
+    /// trap was unexpected, so the earlier output does not explain it.
     pub(crate) fn explains(&self, trap: &str) -> bool {
         self.is_error && trap.contains("`unreachable`")
     }
 }
 
-/// The quote from the log of a program that has exited by itself.
+/// Finds the quote in the log of a program that exited on its own.
 pub(crate) fn before_exit(log: &[String]) -> Option<Quote> {
     quote(&log.iter().map(String::as_str).collect::<Vec<_>>())
 }
 
-/// The column at which the node's report about a trap begins in a line.
+/// Returns the position in a line where the node's trap report starts.
 fn report_at(line: &str) -> Option<usize> {
     TRAP_REPORTS
         .iter()
@@ -63,12 +64,13 @@ fn report_at(line: &str) -> Option<usize> {
         .min()
 }
 
-/// Whether a log has the node's report about a trap.
+/// Returns whether a log contains a trap report from the node.
 pub(crate) fn has_trap(log: &[String]) -> bool {
     log.iter().any(|line| report_at(line).is_some())
 }
 
-/// The quote from before the last trap in a log. `None` also where the log has no report of a trap.
+/// Finds the quote before the last trap in a log. Returns `None` if there is no trap report or
+/// nothing to quote.
 pub(crate) fn before_trap(log: &[String]) -> Option<Quote> {
     let (index, column) = log
         .iter()
@@ -76,13 +78,13 @@ pub(crate) fn before_trap(log: &[String]) -> Option<Quote> {
         .rev()
         .find_map(|(index, line)| Some((index, report_at(line)?)))?;
     let mut output: Vec<&str> = log[..index].iter().map(String::as_str).collect();
-    // The report continues the program's last line, if that has no line feed.
+    // If the program's last line has no newline, the report is appended to it.
     output.push(&log[index][..column]);
     quote(&output)
 }
 
-/// The lines of a log that an explanation shows: the last ones, and those around the quote if a
-/// stack has pushed it further up.
+/// Selects the log lines that an explanation shows: the last ones, plus those around the quote if a
+/// stack trace has pushed it further up.
 pub(crate) fn excerpt(log: &[String]) -> Vec<String> {
     const BEFORE_QUOTE: usize = 2;
     const AROUND_QUOTE: usize = 7;
@@ -95,13 +97,14 @@ pub(crate) fn excerpt(log: &[String]) -> Vec<String> {
         .iter()
         .take(AROUND_QUOTE)
         .map(|text| line(text));
+    // Shorten the tail by the lines around the quote and the ellipsis, to stay within `SHOWN_MAX`.
     let tail = log[tail_start + AROUND_QUOTE + 1..]
         .iter()
         .map(|text| line(text));
     around.chain(["...".to_owned()]).chain(tail).collect()
 }
 
-/// The last recent line that names an error, or else the last line.
+/// Quotes the last recent line that reports an error, or else the last line.
 fn quote(output: &[&str]) -> Option<Quote> {
     let newest_first = || {
         (0..output.len())
@@ -132,12 +135,12 @@ fn is_indented(line: &str) -> bool {
     line.starts_with([' ', '\t'])
 }
 
-/// Whether a line may be quoted: it is no hint, no frame of Go's stacks, and nothing that the node
-/// wrote.
+/// Returns whether a line may be quoted. Rust's hints, Go's stack frames and the node's own lines
+/// may not.
 fn is_message(output: &[&str], index: usize) -> bool {
     let line = output[index];
     let next = output.get(index + 1).copied().unwrap_or_default();
-    // Go does not indent the function of a frame, only its file in the next line.
+    // Go does not indent a frame's function, only the file name on the next line.
     let is_go_frame = next.starts_with('\t') && (next.contains(".go:") || next.contains(".s:"));
     let is_of_node = line == "Caused by:"
         || report_at(line) == Some(0)
@@ -150,7 +153,7 @@ fn is_hint(line: &str) -> bool {
     line.starts_with("note: ") || line == "stack backtrace:"
 }
 
-/// The error that a line names or introduces.
+/// Returns the error that a line reports or introduces.
 fn error_at(output: &[&str], index: usize) -> Option<String> {
     let line = output[index];
     if line == PYTHON_GLUE_PANIC {
@@ -172,8 +175,8 @@ fn error_at(output: &[&str], index: usize) -> Option<String> {
     (names_an_error || ends_python_traceback(output, index)).then(|| line.trim().to_owned())
 }
 
-/// The lines of the message after a panic's first line. Rust's hint ends them. Without one, only
-/// the next few lines count.
+/// Returns the message lines that follow a panic's first line. They end at Rust's hint. If there is
+/// no hint, only the next few lines count.
 fn panic_message<'a>(output: &'a [&'a str], first: usize) -> &'a [&'a str] {
     let rest = &output[first + 1..];
     let before_next_panic = rest
@@ -189,8 +192,8 @@ fn panic_message<'a>(output: &'a [&'a str], first: usize) -> &'a [&'a str] {
     &rest[..end]
 }
 
-/// Whether a line is part of a panic's message. The panic's first line yields the whole quote, with
-/// its place.
+/// Returns whether a line is part of a panic message. Such lines are skipped, because the panic's
+/// first line yields the whole quote, including the location.
 fn is_in_panic(output: &[&str], index: usize) -> bool {
     let first = output[..index]
         .iter()
@@ -198,7 +201,7 @@ fn is_in_panic(output: &[&str], index: usize) -> bool {
     first.is_some_and(|first| index <= first + panic_message(output, first).len())
 }
 
-/// `src/main.rs:4:5` of `thread 'main' (1) panicked at src/main.rs:4:5:`.
+/// Extracts `src/main.rs:4:5` from `thread 'main' (1) panicked at src/main.rs:4:5:`.
 fn place_of_rust_panic(line: &str) -> Option<&str> {
     line.strip_prefix("thread '")?
         .split_once(" panicked at ")?
@@ -206,8 +209,8 @@ fn place_of_rust_panic(line: &str) -> Option<&str> {
         .strip_suffix(':')
 }
 
-/// Python names the exception in the first unindented line of a traceback, and its class may have
-/// any name.
+/// Returns whether a line ends a Python traceback. Python prints the exception on the first
+/// unindented line, and its class can have any name.
 fn ends_python_traceback(output: &[&str], index: usize) -> bool {
     output[..index].iter().rfind(|line| !is_indented(line))
         == Some(&"Traceback (most recent call last):")

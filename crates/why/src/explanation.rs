@@ -11,7 +11,7 @@ use crate::finding::Finding;
 use crate::value::title;
 use crate::{Sight, claim, crash, history, node, pod, service, workload};
 
-/// The kinds that have an explanation.
+/// The kinds that [`explain`] supports.
 pub const KINDS: [&str; 11] = [
     "Pod",
     "Deployment",
@@ -25,86 +25,90 @@ pub const KINDS: [&str; 11] = [
     "PersistentVolumeClaim",
     "Node",
 ];
-/// A reader follows one or two pieces of advice, not a list.
+/// The maximum number of suggestions. A reader follows one or two, but not a long list.
 const ADVICE_MAX: usize = 2;
 
 /// The health of an object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Verdict {
-    /// The object does its work.
+    /// The object is working as intended.
     Healthy,
-    /// The object is on its way, or a user has paused it.
+    /// The object is still making progress, or a user has paused it.
     Waiting,
-    /// The object fails for a known cause.
+    /// The object is failing, and the cause is known.
     Failing,
-    /// The object is not well, and no rule knows the cause.
+    /// The object is unhealthy, but the cause is unknown.
     Unknown,
 }
 
-/// The cause of an object's state. Each text is one bounded line without control characters; times
-/// are RFC 3339.
+/// An explanation of an object's state.
+///
+/// Each message is a single line of limited length without control characters. Times are in RFC
+/// 3339 format.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Explanation {
-    /// `pod/web`
+    /// The object being explained, such as `pod/web`.
     pub subject: String,
-    /// The subject's namespace; a node has none.
+    /// The subject's namespace, or `None` for a node.
     pub namespace: Option<String>,
-    /// The time of the explanation.
+    /// When the explanation was created.
     pub now: String,
     /// The subject's health.
     pub verdict: Verdict,
-    /// The cause in one sentence. It has no age in it, so it changes only with the facts.
+    /// The cause in one sentence. It contains no elapsed times, so it only changes when the facts
+    /// do.
     pub cause: String,
-    /// Further sentences.
+    /// Additional information, one sentence per item.
     pub details: Vec<String>,
-    /// At most two things to do, or every way to the files of a claim on a lost node.
+    /// Suggested actions. There are at most two, except for a claim on a lost node, where all
+    /// recovery options are listed.
     pub advice: Vec<Advice>,
-    /// The changes around the first failure, the oldest first.
+    /// The changes made around the time of the first failure, oldest first.
     pub changes: Vec<Moment>,
-    /// Status and Events, the oldest first.
+    /// Status changes and Events, oldest first.
     pub timeline: Vec<Moment>,
-    /// The last lines of the failing container's instances, the oldest first. Instances with equal
-    /// lines appear once.
+    /// The last log lines of the failing container's instances, oldest first. Instances with
+    /// identical lines appear only once.
     pub logs: Vec<Log>,
-    /// The logs that the driver should read before it asks again.
+    /// The logs that the driver should read before it calls [`explain`] again.
     #[serde(skip)]
     pub wanted: Vec<Log>,
     /// The sources that could not be read, each with the reason.
     pub unread: Vec<String>,
 }
 
-/// One thing to do.
+/// A suggested action.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Advice {
-    /// A sentence.
+    /// What to do, in words.
     pub text: String,
-    /// A command for it. Words in capitals are for the reader to replace.
+    /// A command that does it. Words in capitals are placeholders for the reader to replace.
     pub command: Option<String>,
 }
 
-/// One entry of a history.
+/// An entry in a timeline.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Moment {
-    /// RFC 3339.
+    /// When it happened, in RFC 3339 format.
     pub time: String,
-    /// `pod/web`
+    /// The object that it happened to, such as `pod/web`.
     pub object: String,
     /// What happened.
     pub text: String,
-    /// Whether it is a sign of trouble.
+    /// Whether the entry indicates a problem.
     pub warning: bool,
 }
 
-/// The end of the log of one instance of a container, in the subject's namespace.
+/// The last lines of the log of one container instance, in the subject's namespace.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Log {
     /// The pod's name.
     pub pod: String,
     /// The container's name.
     pub container: String,
-    /// The instance in words: `first failure`.
+    /// A description of the instance, such as `first failure`.
     pub instance: String,
-    /// The parameter `instance` of `pods/log`; empty for the running instance.
+    /// The value of the `instance` parameter of `pods/log`. Empty for the running instance.
     #[serde(skip)]
     pub parameter: String,
     /// The last lines.
@@ -115,7 +119,8 @@ pub struct Log {
 ///
 /// # Errors
 ///
-/// 403 where the caller may not get the object, 404 where it does not exist.
+/// Returns a 403 status if the caller may not get the object, and a 404 status if it does not
+/// exist.
 pub fn explain(sight: &Sight<'_>, key: &ObjectKey) -> Result<Explanation, Status> {
     let object = sight
         .object(key.resource.clone(), &key.namespace, &key.name)
@@ -139,13 +144,15 @@ pub fn explain(sight: &Sight<'_>, key: &ObjectKey) -> Result<Explanation, Status
         .find(|object| AnyObject(object).kind() == "Pod");
     if let (Verdict::Failing | Verdict::Unknown, Some(pod)) = (verdict, pod) {
         let found = history::changes(sight, Pod(pod));
-        // A configuration can only explain the failure of a program that has run.
+        // A configuration change can only explain the failure of a program that has actually run.
         let suspects = found
             .review
             .filter(|_| !wanted.is_empty())
             .into_iter()
             .chain(found.undo);
         if !is_advice_complete {
+            // Insert after the first suggestion, so that a suspected change survives the truncation
+            // below.
             let place = advice.len().min(1);
             advice.splice(place..place, suspects);
         }
@@ -187,7 +194,7 @@ pub fn explain(sight: &Sight<'_>, key: &ObjectKey) -> Result<Explanation, Status
 pub(crate) fn find(sight: &Sight<'_>, object: &Value) -> Finding {
     let held = Finding::of_finalizers(object);
     match (AnyObject(object).kind(), held) {
-        // These two know more about their deletion than their finalizers say.
+        // These two kinds can explain a pending deletion better than their finalizers do.
         ("Pod", _) => pod::find(sight, Pod(object)),
         ("PersistentVolumeClaim", _) => claim::find(sight, PersistentVolumeClaim(object)),
         (_, Some(held)) => held,

@@ -12,29 +12,29 @@ pub(crate) struct Finding {
     pub(crate) cause: String,
     pub(crate) details: Vec<String>,
     pub(crate) advice: Vec<Advice>,
-    /// Whether the advice lists all ways out of a loss of data, the safest first. The explanation
-    /// then neither shortens nor extends it.
+    /// Whether the advice lists all options for recovering data, safest first. If so, the
+    /// explanation neither shortens nor extends it.
     pub(crate) is_advice_complete: bool,
-    /// The other objects on the way to the cause. Their history belongs to the explanation.
+    /// The other objects that led to the cause. The explanation includes their history.
     pub(crate) involved: Vec<Value>,
-    /// The logs that hold evidence, without lines.
+    /// The logs that hold evidence. Their lines have not been read yet.
     pub(crate) logs: Vec<Log>,
     pub(crate) weight: Weight,
 }
 
-/// Which of several pods explains their workload: the heaviest.
+/// How relevant a pod's finding is to its workload. The highest weight explains the workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Weight {
-    /// The pod ends as it should.
+    /// The pod is terminating normally.
     Leaving,
-    /// The pod is on its way.
+    /// The pod is making progress toward being ready.
     Coming,
-    /// The pod waits for room, which another pod in trouble may hold.
+    /// The pod is waiting for resources, which another unhealthy pod may be holding.
     Crowded,
-    /// The pod has just got its room. A crash in the next seconds would explain the wait of the
-    /// others.
+    /// The pod has only just started. If it crashes in the next few seconds, that explains why the
+    /// others are waiting.
     Starting,
-    /// The pod holds its room after its stop signal.
+    /// The pod is still holding its resources after receiving its stop signal.
     Lingering,
     Broken,
 }
@@ -66,7 +66,8 @@ impl Finding {
         Self::new(Verdict::Failing, Weight::Broken, cause.as_ref())
     }
 
-    /// `seen` is the symptom, as the second half of a sentence.
+    /// Reports a symptom with no known cause. `seen` completes the sentence "The cause is unknown:
+    /// ...".
     pub(crate) fn unknown(seen: impl AsRef<str>) -> Self {
         Self::new(
             Verdict::Unknown,
@@ -75,7 +76,7 @@ impl Finding {
         )
     }
 
-    /// The finalizers that hold a deleted object.
+    /// Explains a deletion that is waiting for finalizers.
     pub(crate) fn of_finalizers(object: &Value) -> Option<Self> {
         let metadata = AnyObject(object).metadata();
         let finalizers: Vec<&str> = metadata.finalizers().collect();
@@ -105,7 +106,8 @@ impl Finding {
         self
     }
 
-    /// Advice with a command, whose names must have passed [`crate::value::word`].
+    /// Adds advice with a command. Any names in the command must have gone through
+    /// [`crate::value::word`].
     pub(crate) fn run(mut self, text: impl AsRef<str>, command: impl Into<String>) -> Self {
         self.advice.push(Advice {
             text: line(text.as_ref()),

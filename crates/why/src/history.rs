@@ -1,4 +1,5 @@
-//! The past of a failure: the timeline of status and Events, and the changes around its beginning.
+//! The history of a failure: a timeline of status changes and Events, and the changes made around
+//! the time that it began.
 //!
 //! The store keeps no old objects. The times come from managed fields, conditions and the revisions
 //! of workloads.
@@ -23,13 +24,16 @@ use crate::sight::whole;
 use crate::value::{Reported, line, name, namespace, target, title};
 use crate::{Advice, Moment, Sight};
 
-/// How many entries a timeline has: its beginning, with the first failure, and its end.
+/// The maximum number of entries in a timeline. A longer one keeps its start, with the first
+/// failure, and its end.
 const TIMELINE_MAX: usize = 20;
-/// How many ConfigMaps, Secrets, revisions, conditions or containers are examined, each.
+/// The maximum number of ConfigMaps, Secrets, revisions, conditions or containers to examine, per
+/// kind.
 const EXAMINED_MAX: usize = 16;
-/// How long before a failure a change is suspect.
+/// How long before a failure a change counts as a possible cause.
 const SUSPECT_FOR: Duration = Duration::from_hours(1);
-/// A node becomes ready within this time of its creation; that is no change.
+/// A node that becomes ready within this time of its creation is just starting, which does not
+/// count as a change.
 const NODE_START: Duration = Duration::from_secs(10);
 
 fn moment(at: Timestamp, object: &Value, text: &str, warning: bool) -> Moment {
@@ -59,7 +63,8 @@ pub(crate) fn timeline(sight: &Sight<'_>, objects: &[Value]) -> Vec<Moment> {
             false,
         );
         let mut events = sight.events(object);
-        // The name of an Event ends in the nanoseconds of its first occurrence.
+        // An Event's name ends with the time of its first occurrence in nanoseconds, so this orders
+        // Events within the same second.
         events.sort_by(|one, other| name(one).cmp(name(other)));
         for event in events.iter().map(Event) {
             let count = event.count();
@@ -102,7 +107,7 @@ pub(crate) fn timeline(sight: &Sight<'_>, objects: &[Value]) -> Vec<Moment> {
         }
     }
     moments.sort_by(|one, other| one.time.cmp(&other.time));
-    // Old routine goes first, then the middle.
+    // Drop the oldest routine entries first. Once only warnings remain, drop from the middle.
     while moments.len() > TIMELINE_MAX {
         moments.remove(
             moments
@@ -118,9 +123,9 @@ pub(crate) fn timeline(sight: &Sight<'_>, objects: &[Value]) -> Vec<Moment> {
 #[derive(Debug, Default)]
 pub(crate) struct Changes {
     pub(crate) moments: Vec<Moment>,
-    /// A ConfigMap or Secret changed before the failure.
+    /// Set if a ConfigMap or Secret changed before the failure.
     pub(crate) review: Option<Advice>,
-    /// A rollout changed the containers before the failure.
+    /// Set if a rollout changed the containers before the failure.
     pub(crate) undo: Option<Advice>,
 }
 
@@ -136,7 +141,7 @@ pub(crate) fn changes(sight: &Sight<'_>, pod: Pod<'_>) -> Changes {
     let unready = ready.last_transition_time().filter(|_| !ready.is_true());
     let began = warned.into_iter().chain(unready).min().unwrap_or(sight.now);
     let mut changes = Changes::default();
-    // Returns whether the change is suspect.
+    // Records a change, and returns whether it came before the failure and so may have caused it.
     let mut add = |at: Option<Timestamp>, object: &Value, change: &str| {
         let Some(at) = at.filter(|at| *at + SUSPECT_FOR >= began) else {
             return false;
@@ -169,6 +174,7 @@ pub(crate) fn changes(sight: &Sight<'_>, pod: Pod<'_>) -> Changes {
             let last = writes
                 .max_by_key(|write| write.time())
                 .unwrap_or(ManagedFieldsEntry(&Value::Null));
+            // Creating the object is not a change.
             let at = last
                 .time()
                 .filter(|at| Some(*at) > AnyObject(&source).metadata().creation_timestamp());
@@ -236,8 +242,8 @@ fn controller(sight: &Sight<'_>, object: &Value) -> Option<Value> {
         .ok()?
 }
 
-/// A pod's workload, the revision before the pod's, and the pod's own. Revisions are ReplicaSets or
-/// ControllerRevisions.
+/// Returns a pod's workload, the previous revision, and the pod's own revision. Revisions are
+/// ReplicaSets or ControllerRevisions.
 fn revisions(sight: &Sight<'_>, pod: Pod<'_>) -> Option<(Value, Value, Value)> {
     let owner = controller(sight, pod.json())?;
     let (workload, resource, label) = if AnyObject(&owner).kind() == "ReplicaSet" {
@@ -284,7 +290,8 @@ fn template(revision: &Value) -> PodSpec<'_> {
         .spec()
 }
 
-/// The first difference between the specs of two templates. It shows no value but an image.
+/// Describes the first difference between two pod specs. It names the changed fields, but shows no
+/// values except images.
 fn difference(before: PodSpec<'_>, after: PodSpec<'_>) -> Option<String> {
     let fields = |old: &Value, new: &Value| {
         let keys = [old, new]

@@ -1,9 +1,10 @@
 //! Explains a cluster in plain words: why an object is unhealthy, and the health of members, nodes
 //! and pods.
 //!
-//! Every answer is a function of a [`Sight`]: a state, a time, and the caller's permissions. The
-//! crate reads objects through it only. It reads no log itself. An [`Explanation`] names the logs
-//! that it needs, and the driver asks again with their lines.
+//! Every result is a function of a [`Sight`], which combines the cluster's state, the time and the
+//! caller's permissions. The crate reads objects only through it, and never reads logs itself.
+//! Instead, an [`Explanation`] lists the logs that it needs, and the driver calls again with their
+//! contents.
 
 mod claim;
 mod container;

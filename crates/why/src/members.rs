@@ -1,5 +1,5 @@
-//! The members as one of them sees them: which ones answer, how many more may fail, and what
-//! changed.
+//! The cluster's members as seen by one of them, the observer: which ones respond, how many more
+//! may fail, and what has changed.
 
 use std::time::Duration;
 
@@ -8,75 +8,74 @@ use serde::{Deserialize, Serialize};
 
 use crate::value::counted;
 
-/// The difference between clocks, in seconds, from which it is worth a warning. Tokens tolerate a
-/// minute.
+/// The clock skew, in seconds, that triggers a warning. Tokens tolerate one minute.
 const CLOCK_SKEW_MIN: u64 = 30;
 
 /// A member's current role in Raft.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Role {
-    /// It leads a majority.
+    /// The member is the leader and reaches a majority.
     Leader,
-    /// It votes.
+    /// The member is a voter that follows the leader.
     Follower,
-    /// It follows without a vote.
+    /// The member replicates the log but does not vote.
     Learner,
-    /// It only runs pods, outside the Raft group.
+    /// The member only runs pods and is not part of the Raft group.
     Worker,
-    /// It does not answer.
+    /// The member is not responding.
     Away,
 }
 
-/// One member.
+/// A cluster member, as seen by the observer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Member {
-    /// Its id, from 1.
+    /// The member's ID. IDs start at 1.
     pub id: u64,
-    /// Its name, and that of its node.
+    /// The name of the member and of its node.
     pub name: String,
-    /// Its role.
+    /// The member's current role.
     pub role: Role,
-    /// Whether it counts towards a majority.
+    /// Whether the member counts toward a majority.
     pub votes: bool,
-    /// `ADDRESS:PORT`
+    /// The member's address, as `ADDRESS:PORT`.
     pub address: Option<String>,
-    /// Its version of Coracle, where it was asked and answered.
+    /// The member's Coracle version, if it was queried and responded.
     pub version: Option<String>,
-    /// When the observer lost it, in RFC 3339. `None` also for a member that was away before the
-    /// observer started.
+    /// When the observer lost contact with the member, in RFC 3339 format. This is also `None` if
+    /// the member was already unreachable when the observer started.
     pub away_since: Option<String>,
-    /// The seconds that its wall clock is ahead of the observer's, where it was asked and answered.
-    /// Negative: it is behind.
+    /// How many seconds the member's clock is ahead of the observer's (negative if it is behind),
+    /// if it was queried and responded.
     pub clock_offset: Option<i64>,
-    /// Where it was asked and no path works: each `ADDRESS:PORT` that the observer dialled, with
-    /// the error in brackets.
+    /// If the member was queried but could not be reached: each `ADDRESS:PORT` that the observer
+    /// tried, with the error in brackets.
     pub unreachable_at: Option<String>,
-    /// Whether `coracle recover` has made a separate cluster of it.
+    /// Whether `coracle recover` has turned the member into a separate cluster.
     #[serde(default)]
     pub is_separate: bool,
 }
 
-/// All members.
+/// All members of a cluster, as seen by one of them, the observer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Members {
-    /// The id of the observer.
+    /// The observer's ID.
     pub own: u64,
-    /// The id of the leader.
+    /// The leader's ID, if there is a leader.
     pub leader: Option<u64>,
-    /// One sentence about the next loss.
+    /// One sentence that says what happens if another member fails.
     pub summary: String,
-    /// Sentences about wrong clocks, unreachable addresses, separate clusters, and silent voters
+    /// Warnings about clock skew, unreachable addresses, separate clusters, and unresponsive voters
     /// that another member could replace.
     #[serde(default)]
     pub warnings: Vec<String>,
-    /// The members, by id.
+    /// The members, ordered by ID.
     pub items: Vec<Member>,
 }
 
 impl Members {
-    /// Draws the conclusions from the members' roles. A leader without a majority counts as a
-    /// follower.
+    /// Derives the leader, summary and warnings from a list of members. A leader without a majority
+    /// is reported as a follower.
     pub fn new(own: u64, mut items: Vec<Member>) -> Self {
         let voters = items.iter().filter(|member| member.votes).count();
         let is_there = |member: &&Member| member.role != Role::Away;
@@ -123,6 +122,7 @@ impl Members {
             .map(|member| member.id);
         let warnings = wrong_clocks(&items).chain(unreachable(own, &items));
         let warnings = warnings.chain(separate_clusters(&items, spare.is_some()));
+        // Removing a member takes a leader, so suggest it only if there is one.
         let warnings = warnings
             .chain(leader.and_then(|_| wasted_vote(&items)))
             .collect();
@@ -147,13 +147,13 @@ impl Members {
 
     /// Replaces this list with a newer one, and returns one line for each change.
     pub fn update(&mut self, mut newer: Self) -> Vec<String> {
-        // A restarted member lists only itself until it hears a leader, and no removal happens
-        // without a leader.
+        // A restarted member lists only itself until it hears from a leader. Members cannot be
+        // removed without a leader, so ignore the shorter list.
         if newer.leader.is_none() && newer.items.len() < self.items.len() {
             return Vec::new();
         }
         let known = |id| self.items.iter().find(|member| member.id == id);
-        // A new member is in the list before it runs. It is news once it answers.
+        // A new member is listed before it is running. Report it only once it responds.
         newer
             .items
             .retain(|member| member.role != Role::Away || known(member.id).is_some());
@@ -194,7 +194,8 @@ impl Members {
     }
 }
 
-/// Names each clock that differs from the median. Of two clocks, either may be the wrong one.
+/// Warns about each clock that differs from the median. With only two clocks, either could be the
+/// wrong one.
 fn wrong_clocks(members: &[Member]) -> impl Iterator<Item = String> {
     let mut clocks: Vec<(i64, &str)> = members
         .iter()
@@ -212,7 +213,7 @@ fn wrong_clocks(members: &[Member]) -> impl Iterator<Item = String> {
     })
 }
 
-/// Names the addresses that the observer cannot reach.
+/// Warns about the addresses that the observer cannot reach.
 fn unreachable(own: u64, members: &[Member]) -> impl Iterator<Item = String> {
     let observer = members
         .iter()
@@ -233,8 +234,8 @@ fn unreachable(own: u64, members: &[Member]) -> impl Iterator<Item = String> {
     )
 }
 
-/// Names the members that were recovered, and says how to return to one cluster without losing
-/// either one's data.
+/// Warns about members that were recovered into separate clusters, and explains how to return to
+/// one cluster without losing the data of either.
 fn separate_clusters(members: &[Member], has_majority: bool) -> impl Iterator<Item = String> {
     members.iter().filter(|member| member.is_separate).map(move |Member { id, name, .. }| {
         let remedy = if has_majority {
@@ -253,8 +254,8 @@ fn separate_clusters(members: &[Member], has_majority: bool) -> impl Iterator<It
     })
 }
 
-/// A machine that has lost its data directory joins as a new member, and its old self keeps the
-/// vote.
+/// Warns about an unresponsive voter while a learner is available. This happens when a machine
+/// loses its data directory and rejoins as a new member, while its old identity keeps the vote.
 fn wasted_vote(members: &[Member]) -> Option<String> {
     let Member { id, name, .. } = members
         .iter()

@@ -1,4 +1,4 @@
-//! Why a node runs no pods.
+//! Explains why a node is not running pods.
 
 use coracle_api::typed::Node;
 use coracle_base::Timestamp;
@@ -7,7 +7,7 @@ use crate::finding::Finding;
 use crate::value::{Reported, word};
 use crate::{Sight, relative};
 
-/// The conditions that are a fault while they are true, each with its remedy.
+/// The node conditions that indicate a problem when true, each with its remedy.
 const FAULTS: [(&str, &str); 4] = [
     (
         "MemoryPressure",
@@ -27,7 +27,7 @@ const FAULTS: [(&str, &str); 4] = [
     ),
 ];
 
-/// The faults of a node that keep new pods away.
+/// Explains the conditions that keep new pods off a node, if any.
 pub(crate) fn fault(node: Node<'_>) -> Option<Finding> {
     let faults: Vec<_> = FAULTS
         .into_iter()
@@ -59,14 +59,15 @@ pub(crate) fn fault(node: Node<'_>) -> Option<Finding> {
     )
 }
 
-/// The fault that stops all pods of a node. `node` is null where the caller may not read it.
+/// Explains an outage that affects all pods on a node. `node` is null if the caller may not read
+/// it.
 pub(crate) fn outage(sight: &Sight<'_>, name: &str, node: Node<'_>) -> Option<Finding> {
     let ready = node.ready();
     let transition = ready
         .last_transition_time()
         .filter(|_| !ready.is_true())
         .map(Timestamp::rfc3339);
-    // The members notice a loss long before the node's grace period ends.
+    // Check the member first, because its loss is noticed long before the node's grace period ends.
     let (finding, since) = if let Some(member) = sight.away(name) {
         let finding = Finding::failing(format!("Node {name} is lost: its member does not answer."))
             .run(
@@ -115,7 +116,7 @@ pub(crate) fn find(sight: &Sight<'_>, node: Node<'_>) -> Finding {
             .run("Open it again.", format!("kubectl uncordon {}", word(name)));
     }
     let mut finding = Finding::healthy(format!("Node {name} is ready."));
-    // A machine without Docker Engine is a usual node.
+    // A machine without Docker Engine is still a healthy node.
     let runtime = node
         .status()
         .conditions()

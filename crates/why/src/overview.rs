@@ -1,4 +1,4 @@
-//! A cluster on one screen.
+//! A summary of a cluster that fits on one screen.
 
 use std::sync::Arc;
 
@@ -13,28 +13,29 @@ use crate::sight::whole;
 use crate::value::{namespace, title};
 use crate::{Log, Members, Sight, Verdict, pod};
 
-/// How many nodes and pods in trouble an overview explains, each.
+/// The maximum number of unhealthy nodes, and of unhealthy pods, that an overview explains.
 const UNWELL_MAX: usize = 10;
-/// How many node ports it lists.
+/// The maximum number of node ports that an overview lists.
 const PORTS_MAX: usize = 100;
 
-/// A summary of a cluster's health. A part is `None` where the caller may not read it; times are
-/// RFC 3339.
+/// A summary of a cluster's health.
+///
+/// A section is `None` if the caller may not read it. Times are in RFC 3339 format.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Overview {
-    /// The time of the overview.
+    /// When the overview was created.
     pub now: String,
-    /// The version of the member that answers.
+    /// The Coracle version of the responding member.
     pub version: String,
-    /// When the cluster was founded.
+    /// When the cluster was created.
     pub created: Option<String>,
-    /// The members.
+    /// The members and their roles.
     pub members: Option<Members>,
-    /// The machine of the member that answers.
+    /// The machine of the responding member.
     pub machine: Option<Machine>,
-    /// The nodes.
+    /// The health of the nodes.
     pub nodes: Option<Tally>,
-    /// The pods; a completed pod is well.
+    /// The health of the pods. A completed pod counts as healthy.
     pub pods: Option<Tally>,
     /// The first hundred node ports.
     pub services: Vec<NodePort>,
@@ -48,16 +49,17 @@ pub struct Overview {
 pub struct Machine {
     /// When the member started.
     pub started: String,
-    /// `None` for a cluster in memory.
+    /// The data directory, or `None` for an in-memory cluster.
     pub data_dir: Option<String>,
-    /// The free bytes of the data directory's file system.
+    /// The free space on the data directory's file system, in bytes.
     pub disk_free_bytes: Option<u64>,
-    /// All bytes of that file system.
+    /// The total size of the data directory's file system, in bytes.
     pub disk_bytes: Option<u64>,
     /// The size of the stored objects in bytes.
     #[serde(default)]
     pub store_bytes: u64,
-    /// The size from which the cluster refuses new objects. An older member reports none.
+    /// The store size at which the cluster rejects new objects, in bytes. Members that run an older
+    /// version do not report it.
     pub store_quota_bytes: Option<u64>,
     /// The certificates that clients check.
     pub certificates: Vec<Certificate>,
@@ -66,29 +68,29 @@ pub struct Machine {
 /// The expiry of a certificate.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Certificate {
-    /// `authority` or `server`.
+    /// `authority` for the CA certificate, or `server` for the server certificate.
     pub name: String,
-    /// RFC 3339.
+    /// When the certificate expires, in RFC 3339 format.
     pub expires: String,
 }
 
 /// The health of all objects of a kind.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Tally {
-    /// How many there are.
+    /// The number of objects.
     pub total: usize,
-    /// How many are well.
+    /// The number of healthy objects.
     pub well: usize,
-    /// The first ten of the others.
+    /// The first ten unhealthy objects.
     pub unwell: Vec<Unwell>,
 }
 
-/// An object that is not well.
+/// An unhealthy object.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Unwell {
-    /// `pod/web`
+    /// The object's kind and name, such as `pod/web`.
     pub subject: String,
-    /// A node has none.
+    /// The object's namespace, or `None` for a node.
     pub namespace: Option<String>,
     /// The cause in one sentence.
     pub cause: String,
@@ -98,7 +100,8 @@ pub struct Unwell {
 }
 
 impl Unwell {
-    /// Finds the cause again, in a sight that has the wanted log.
+    /// Recomputes the cause from a [`Sight`] that includes the wanted log, so that it can quote the
+    /// log.
     pub fn quote(&mut self, sight: &Sight<'_>) {
         if let (Some(namespace), Some(log)) = (&self.namespace, &self.wanted)
             && let Ok(Some(pod)) = sight.object(PODS, namespace, &log.pod)
@@ -108,7 +111,7 @@ impl Unwell {
     }
 }
 
-/// A port of a Service on every node.
+/// A port that a Service exposes on every node.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct NodePort {
@@ -118,13 +121,15 @@ pub struct NodePort {
     pub name: String,
     /// `TCP` or `UDP`.
     pub protocol: String,
-    /// The port's number.
+    /// The port number on the nodes.
     #[serde(rename = "nodePort")]
     pub port: u16,
 }
 
-/// The overview, with the pods and Services of one namespace, or of all where it is empty.
+/// Summarizes the cluster. Pods and Services come from `namespace`, or from all namespaces if it is
+/// empty.
 pub fn overview(sight: &Sight<'_>, namespace: &str, machine: Option<Machine>) -> Overview {
+    // The cluster is as old as its `kube-system` namespace.
     let system = sight
         .object(NAMESPACES, "", "kube-system")
         .unwrap_or_default()

@@ -1,5 +1,5 @@
-//! Why a pod is not ready. The rules follow a pod's way: node, claims, scheduler, volumes,
-//! containers.
+//! Explains why a pod is not ready. The rules follow the stages of a pod's startup: node, claims,
+//! scheduler, volumes, containers.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,14 +16,14 @@ use crate::sight::whole;
 use crate::value::{Reported, counted, name, pairs, scope, target, word};
 use crate::{Sight, Verdict, claim, container, node};
 
-/// How many pods in trouble are examined for one workload or Service, among the deleted ones and
-/// among the others.
+/// The maximum number of unhealthy pods to examine for one workload or Service. Terminating pods
+/// and the others are counted separately.
 const EXAMINED_MAX: usize = 16;
-/// How many claims of one pod are examined.
+/// The maximum number of claims to examine for one pod.
 const CLAIMS_MAX: usize = 16;
 
-/// Whether a pod needs no explanation. The check reads no other object, so it suits all pods of a
-/// cluster.
+/// Returns whether a pod needs no explanation. This reads no other objects, so it is cheap enough
+/// to run on every pod in a cluster.
 pub(crate) fn is_well(sight: &Sight<'_>, object: &Object) -> bool {
     let fields = object.fields(Fields::Only(&[("status", Fields::All)]));
     let pod = Pod(&fields);
@@ -37,7 +37,7 @@ pub(crate) fn is_well(sight: &Sight<'_>, object: &Object) -> bool {
                 .any(|status| container::is_between_crashes(sight, status)))
 }
 
-/// The finding that explains most about these pods. Later pods count first.
+/// Returns the most relevant finding among these pods. Later pods win ties.
 pub(crate) fn worst(sight: &Sight<'_>, pods: &[&Arc<Object>]) -> Option<Finding> {
     let troubled = |deleted: bool| {
         let pods = pods
@@ -52,8 +52,8 @@ pub(crate) fn worst(sight: &Sight<'_>, pods: &[&Arc<Object>]) -> Option<Finding>
     findings.min_by_key(|finding| std::cmp::Reverse(finding.weight))
 }
 
-/// The finding about one of these pods whose handler traps. Such a pod [is well](is_well) by its
-/// status, and only an Event tells.
+/// Returns the finding for one of these pods whose handler traps. Such a pod [looks
+/// healthy](is_well) in its status, and only an Event reveals the problem.
 pub(crate) fn with_failing_handler(sight: &Sight<'_>, pods: &[&Arc<Object>]) -> Option<Finding> {
     let failures =
         sight.events_with_reason(&pods.first()?.key().namespace, container::HANDLER_FAILED);
@@ -71,7 +71,7 @@ pub(crate) fn with_failing_handler(sight: &Sight<'_>, pods: &[&Arc<Object>]) -> 
         .find(|finding| finding.verdict == Verdict::Failing)
 }
 
-/// The finding about a pod, as the explanation of its workload or Service.
+/// Examines a pod in order to explain its workload or Service.
 fn examine(sight: &Sight<'_>, pod: &Object) -> Finding {
     let pod = whole(pod);
     let mut finding = find(sight, Pod(&pod));
@@ -89,8 +89,10 @@ pub(crate) fn find(sight: &Sight<'_>, pod: Pod<'_>) -> Finding {
     let status = pod.status();
     let node = pod.spec().node_name();
     let has_ended = pod.is_terminal();
+    // Check the node first, because a pod's status is stale once its node is lost.
     if !has_ended && let Some(finding) = without_node(sight, node) {
-        // No other node can take over a pod with a local volume.
+        // A pod with a local volume cannot move to another node, so the claim's advice is more
+        // useful.
         return without_claim(sight, pod, &[]).unwrap_or(finding);
     }
     let events = sight.events(pod.json());
@@ -229,7 +231,8 @@ fn without_claim(sight: &Sight<'_>, pod: Pod<'_>, events: &[Value]) -> Option<Fi
     })
 }
 
-/// A controller creates this claim. The pod would refuse a claim that the user creates.
+/// Explains a missing ephemeral claim. A controller must create it, because the pod would reject
+/// one that the user created.
 fn without_ephemeral_claim(name: &str, events: &[Value]) -> Finding {
     let Some(refusal) = events
         .iter()
@@ -247,8 +250,9 @@ fn without_ephemeral_claim(name: &str, events: &[Value]) -> Finding {
     .advise("Correct the volumeClaimTemplate, or the object that this message names.")
 }
 
-/// A part of the scheduler's message, its meaning, and the remedy. The scheduler checks a node from
-/// the last row up. So the first row that matches is about the node that came nearest.
+/// Phrases in the scheduler's message, each with its meaning and remedy. The scheduler runs these
+/// checks from the last row to the first, so the first matching row describes the node that came
+/// closest to fitting.
 const REFUSALS: [(&str, &str, &str); 8] = [
     (
         "affinity rules",
@@ -292,8 +296,8 @@ const REFUSALS: [(&str, &str, &str); 8] = [
     ),
 ];
 
-/// The pressure of a node, where taints alone keep the pod from every node. A toleration would be
-/// the wrong remedy then.
+/// Reports a node's pressure condition if taints are all that keeps the pod off the nodes. A
+/// toleration would be the wrong remedy in that case.
 fn without_room(sight: &Sight<'_>, pod: Pod<'_>) -> Option<Finding> {
     let scheduled = pod.status().conditions().of_type("PodScheduled");
     let said = scheduled

@@ -1,4 +1,4 @@
-//! Why a Service does not answer: its selector, its pods, or its ports.
+//! Explains why a Service does not respond: its selector, its pods, or its ports.
 
 use std::collections::BTreeSet;
 
@@ -14,7 +14,7 @@ use crate::sight::whole;
 use crate::value::{Reported, counted, pairs, scope, target};
 use crate::{Sight, pod, workload};
 
-/// How many ready pods show the ports behind a Service.
+/// The maximum number of ready pods to sample for the ports behind a Service.
 const SAMPLE_MAX: usize = 16;
 
 pub(crate) fn find(sight: &Sight<'_>, service: Service<'_>) -> Finding {
@@ -72,7 +72,8 @@ pub(crate) fn find(sight: &Sight<'_>, service: Service<'_>) -> Finding {
     })
 }
 
-/// The selector is wrong, unless it fits a Deployment that has scaled to zero.
+/// Explains a Service without pods. Its selector is wrong, unless it matches a Deployment that has
+/// scaled to zero.
 fn without_pods(sight: &Sight<'_>, service: Service<'_>) -> Finding {
     let selector = service.spec().selector();
     let is_selected = |deployment: &Value| {
@@ -81,7 +82,7 @@ fn without_pods(sight: &Sight<'_>, service: Service<'_>) -> Finding {
             .entries()
             .all(|(key, value)| labels.get(key) == Some(value))
     };
-    // A client of a headless Service starts no pod.
+    // A connection to a headless Service does not wake a Deployment that has scaled to zero.
     if !service.is_headless() {
         let deployments = sight
             .list(DEPLOYMENTS, service.metadata().namespace())
@@ -106,8 +107,8 @@ fn without_pods(sight: &Sight<'_>, service: Service<'_>) -> Finding {
     )
 }
 
-/// A program may listen on a port that its pod does not declare. So a number is suspect only where
-/// the pods declare others and no port fits.
+/// Looks for a wrong `targetPort`. A program may listen on a port that its pod does not declare, so
+/// a port number is only suspect if the pods declare other ports and no target matches.
 fn wrong_port(service: Service<'_>, pods: &[Value]) -> Option<Finding> {
     let ports = pods
         .iter()
@@ -121,6 +122,7 @@ fn wrong_port(service: Service<'_>, pods: &[Value]) -> Option<Finding> {
     let targets = service.spec().ports().map(ServicePort::target_port);
     let (fitting, others): (Vec<&Value>, Vec<&Value>) =
         targets.partition(|port| declared.contains(&port.to_string()));
+    // A named port must be declared to work at all, so an unknown name is always wrong.
     let port = others
         .into_iter()
         .find(|port| port.is_string() || (fitting.is_empty() && !declared.is_empty()))?;

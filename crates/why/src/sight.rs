@@ -1,5 +1,5 @@
-//! The part of a cluster that one caller may read. No other module holds the view, so no
-//! explanation can skip a permission.
+//! The part of a cluster that one caller may read. No other module has access to the view, so no
+//! explanation can bypass a permission check.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -15,14 +15,17 @@ use serde_json::Value;
 use crate::value::{line, name, namespace};
 use crate::{Log, Member, Members, Role};
 
-/// How many of an object's Events count, the newest first.
+/// The maximum number of Events to consider per object, newest first.
 const EVENTS_MAX: usize = 30;
 
-/// Whether the caller may get the object of a key. A key without a name asks for `list`, without a
-/// namespace in all of them.
+/// A function that returns whether the caller may get the object with this key.
+///
+/// A key without a name asks for permission to `list`. If it has no namespace either, the list
+/// spans all namespaces.
 pub type Permission<'a> = &'a dyn Fn(&ObjectKey) -> bool;
 
-/// Everything that an explanation depends on.
+/// The input to an explanation: the cluster's state as one caller may see it, the time, the members
+/// and the logs.
 pub struct Sight<'a> {
     view: &'a View,
     may: Permission<'a>,
@@ -45,8 +48,10 @@ impl std::fmt::Debug for Sight<'_> {
 pub(crate) struct Forbidden;
 
 impl<'a> Sight<'a> {
-    /// `members` is `None` where the caller may not read them. `logs` has the logs that the driver
-    /// could read as the caller.
+    /// Creates a sight that reads `view` with the caller's permissions.
+    ///
+    /// `members` is `None` if the caller may not read them. `logs` holds the logs that the driver
+    /// was able to read on the caller's behalf.
     pub fn new(
         view: &'a View,
         now: Timestamp,
@@ -76,12 +81,13 @@ impl<'a> Sight<'a> {
         Err(Forbidden)
     }
 
-    /// The reads that were refused so far.
+    /// Returns the reads that have been denied so far.
     pub(crate) fn unread(&self) -> Vec<String> {
         self.unread.borrow().iter().cloned().collect()
     }
 
-    /// One object, without the values of a Secret or ConfigMap: no explanation needs them.
+    /// Gets an object. The values of a Secret or ConfigMap are left out, because no explanation
+    /// needs them.
     pub(crate) fn object(
         &self,
         resource: GroupResource,
@@ -94,11 +100,12 @@ impl<'a> Sight<'a> {
             return Ok(None);
         }
         let key = ObjectKey::new(resource, namespace, name);
+        // Check before the lookup, so that the result does not reveal whether the object exists.
         self.check(&key)?;
         Ok(self.view.object(&key).map(|object| read(object, FIELDS)))
     }
 
-    /// The objects of a namespace, or of all namespaces where it is empty.
+    /// Lists the objects in a namespace, or in all namespaces if `namespace` is empty.
     pub(crate) fn list(
         &self,
         resource: GroupResource,
@@ -115,7 +122,7 @@ impl<'a> Sight<'a> {
             .collect())
     }
 
-    /// The dependents of an object, the oldest first.
+    /// Returns the dependents of an object, oldest first.
     pub(crate) fn owned(&self, resource: GroupResource, owner: &Value) -> Vec<&'a Arc<Object>> {
         let key = ObjectKey::new(resource, namespace(owner), "");
         if self.check(&key).is_err() {
@@ -125,6 +132,8 @@ impl<'a> Sight<'a> {
             .view
             .owned_by(&Uid::from(AnyObject(owner).metadata().uid()))
             .collect();
+        // The permission check only covered this resource and namespace, but an object anywhere can
+        // name the owner's UID.
         owned.retain(|object| {
             object.key().resource == key.resource && object.key().namespace == key.namespace
         });
@@ -132,12 +141,13 @@ impl<'a> Sight<'a> {
         owned
     }
 
-    /// The Events about an object, the newest first.
+    /// Returns the Events about an object, newest first.
     pub(crate) fn events(&self, object: &Value) -> Vec<Value> {
+        // Events about cluster-scoped objects are stored in `default`.
         let place = Some(namespace(object))
             .filter(|namespace| !namespace.is_empty())
             .unwrap_or("default");
-        // A kubelet writes its node's name in place of the uid.
+        // A kubelet uses its node's name in place of the UID.
         let uids = [AnyObject(object).metadata().uid(), name(object), ""];
         let mut events = self.list(EVENTS, place).unwrap_or_default();
         events.retain(|event| {
@@ -174,7 +184,7 @@ impl<'a> Sight<'a> {
             .find(|event| Event(event).r#type() == "Warning")
     }
 
-    /// The member of a node, while it is away.
+    /// Returns a node's member if it is not responding.
     pub(crate) fn away(&self, node: &str) -> Option<&'a Member> {
         self.members?
             .items
@@ -183,7 +193,7 @@ impl<'a> Sight<'a> {
     }
 }
 
-/// Some fields of an object, and its `kind`.
+/// Reads some fields of an object and adds its `kind`.
 pub(crate) fn read(object: &Object, fields: Fields) -> Value {
     let mut value = object.fields(fields);
     if let (Some(map), Some(gvk)) = (value.as_object_mut(), kind_of(&object.key().resource)) {

@@ -4,7 +4,7 @@ use coracle_api::typed::{self, AnyObject, StringMap};
 use coracle_base::{Timestamp, human_duration};
 use serde_json::Value;
 
-/// The most characters of a sentence or a line of a log.
+/// The maximum number of characters in a sentence or a log line.
 const LINE_MAX: usize = 500;
 
 pub(crate) fn name(object: &Value) -> &str {
@@ -15,7 +15,7 @@ pub(crate) fn namespace(object: &Value) -> &str {
     AnyObject(object).metadata().namespace()
 }
 
-/// `pod/web`
+/// Formats an object's kind and name, as in `pod/web`.
 pub(crate) fn title(object: &Value) -> String {
     format!(
         "{}/{}",
@@ -29,7 +29,7 @@ pub(crate) fn target(object: &Value) -> String {
     format!("{}{}", word(&title(object)), scope(object))
 }
 
-/// ` -n shop`, or nothing for the default namespace.
+/// Returns the namespace flag, as in ` -n shop`, or an empty string for the default namespace.
 pub(crate) fn scope(object: &Value) -> String {
     match namespace(object) {
         "" | "default" => String::new(),
@@ -37,9 +37,11 @@ pub(crate) fn scope(object: &Value) -> String {
     }
 }
 
-/// A name inside a command. The reader pastes the command into a shell, and the author of a pod
-/// chooses the name.
+/// Returns a name that is safe to put in a command, or the placeholder `NAME`. The reader pastes
+/// the command into a shell, and a pod's author controls the name, so this prevents command
+/// injection.
 pub(crate) fn word(name: &str) -> &str {
+    // A leading dash would turn the name into a flag.
     let is_plain = name.starts_with(|c: char| c.is_ascii_alphanumeric())
         && name.len() <= LINE_MAX
         && name
@@ -48,9 +50,9 @@ pub(crate) fn word(name: &str) -> &str {
     if is_plain { name } else { "NAME" }
 }
 
-/// A condition, a state or an Event, which explains itself.
+/// A condition, container state or Event, which has a message and a reason.
 pub(crate) trait Reported<'a>: Copy {
-    /// Its message as the end of a sentence; its reason where it has no message.
+    /// Returns the message, or else the reason, trimmed to fit at the end of a sentence.
     fn said(self) -> &'a str;
 }
 
@@ -67,7 +69,7 @@ macro_rules! reported {
 
 reported!(Condition ContainerStateTerminated ContainerStateWaiting Event PodStatus);
 
-/// `a=1,b=2`
+/// Formats a map as `a=1,b=2`.
 pub(crate) fn pairs(map: StringMap<'_>) -> String {
     map.entries()
         .map(|(key, value)| format!("{key}={value}"))
@@ -75,13 +77,14 @@ pub(crate) fn pairs(map: StringMap<'_>) -> String {
         .join(",")
 }
 
-/// `1 pod`, `2 pods`
+/// Formats a count with its noun, as in `1 pod` or `2 pods`.
 pub(crate) fn counted(count: impl ToString, noun: &str) -> String {
     let count = count.to_string();
     format!("{count} {noun}{}", if count == "1" { "" } else { "s" })
 }
 
-/// One bounded line without control characters, which a terminal would obey.
+/// Truncates a string to one line of limited length, replacing the control characters that a
+/// terminal would interpret.
 pub(crate) fn line(text: &str) -> String {
     let mut characters = text.chars().map(|c| if c.is_control() { ' ' } else { c });
     let mut line: String = characters.by_ref().take(LINE_MAX).collect();
@@ -89,7 +92,8 @@ pub(crate) fn line(text: &str) -> String {
     line
 }
 
-/// `5m ago` or `in 364d`, from two times in RFC 3339. An invalid time stays as it is.
+/// Formats `time` relative to `now`, as in `5m ago` or `in 364d`. Both are in RFC 3339 format. If
+/// either is invalid, `time` is returned unparsed.
 pub fn relative(time: &str, now: &str) -> String {
     match (Timestamp::parse(time), Timestamp::parse(now)) {
         (Ok(time), Ok(now)) if time > now => {

@@ -1,4 +1,4 @@
-//! Why a workload lacks pods. Mostly one of its pods holds the cause.
+//! Explains why a workload lacks pods. The cause is usually in one of its pods.
 
 use coracle_api::Fields;
 use coracle_api::annotations::scale_to_zero::ANNOTATION;
@@ -12,7 +12,7 @@ use crate::sight::whole;
 use crate::value::{Reported, counted, name, target};
 use crate::{Sight, pod};
 
-/// The pods that a workload wants, and those that are present, available and up to date.
+/// Returns a workload's desired, current, available and up-to-date pod counts.
 fn counts(kind: &str, workload: Workload<'_>) -> [i64; 4] {
     let replicas = workload.spec().replicas().unwrap_or(0);
     let status = workload.status();
@@ -40,6 +40,8 @@ fn counts(kind: &str, workload: Workload<'_>) -> [i64; 4] {
 
 fn is_complete(workload: Workload<'_>, [wanted, present, available, updated]: [i64; 4]) -> bool {
     let strategy = workload.spec().update_strategy();
+    // `OnDelete` and partitions keep pods on the old revision on purpose, so those do not count as
+    // pending.
     let held_back = if strategy.r#type() == "OnDelete" {
         wanted
     } else {
@@ -48,15 +50,15 @@ fn is_complete(workload: Workload<'_>, [wanted, present, available, updated]: [i
     available >= wanted && present == wanted && updated.saturating_add(held_back) >= wanted
 }
 
-/// Whether a workload of this kind has acted on its last change, and has exactly the available pods
-/// that it wants.
+/// Returns whether a workload of this kind has finished rolling out: its controller has observed
+/// the latest change, and it has exactly the desired number of pods, all available.
 pub fn is_rolled_out(kind: &str, object: &Value) -> bool {
     let workload = Workload(object);
     workload.status().observed_generation() >= workload.metadata().generation()
         && is_complete(workload, counts(kind, workload))
 }
 
-/// A Deployment, ReplicaSet, ReplicationController, StatefulSet or DaemonSet.
+/// Explains a Deployment, ReplicaSet, ReplicationController, StatefulSet or DaemonSet.
 pub(crate) fn replicated(sight: &Sight<'_>, workload: Workload<'_>) -> Finding {
     let kind = AnyObject(workload.json()).kind();
     let spec = workload.spec();
@@ -80,7 +82,8 @@ pub(crate) fn replicated(sight: &Sight<'_>, workload: Workload<'_>) -> Finding {
             ));
         }
     }
-    // The status counts the pods of a lost machine until its node's grace period ends.
+    // The status keeps counting the pods on a lost machine until its node's grace period ends, so
+    // subtract them.
     let lost = pods.iter().filter(|pod| {
         sight.away(pod.attribute("spec.nodeName")).is_some()
             && !pod.is_terminating()
@@ -93,7 +96,8 @@ pub(crate) fn replicated(sight: &Sight<'_>, workload: Workload<'_>) -> Finding {
         "The {kind} wants {}: {available} available, {updated} up to date.",
         counted(wanted, "pod")
     );
-    // An evicted pod stays beside its replacement.
+    // An evicted pod remains after it has been replaced, and is no problem once the rollout is
+    // complete.
     pods.retain(|pod| !is_complete || pod.attribute("status.phase") != "Failed");
     let refused = if present < wanted || updated < wanted {
         refusal(sight, workload.json())
@@ -129,7 +133,7 @@ pub(crate) fn replicated(sight: &Sight<'_>, workload: Workload<'_>) -> Finding {
     finding.detail(tally)
 }
 
-/// A Deployment that has no replicas until a client calls it.
+/// Explains a Deployment that has no replicas until a client connects.
 pub(crate) fn scaled_to_zero(workload: Workload<'_>) -> Option<Finding> {
     let is_annotated = AnyObject(workload.json()).kind() == "Deployment"
         && workload.metadata().annotations().get(ANNOTATION).is_some();
@@ -141,8 +145,8 @@ pub(crate) fn scaled_to_zero(workload: Workload<'_>) -> Option<Finding> {
     })
 }
 
-/// The API server refuses the pods or Jobs of a workload: a quota, a policy, a missing
-/// ServiceAccount.
+/// Explains why the API server rejects a workload's pods or Jobs, for example because of a quota, a
+/// policy or a missing ServiceAccount.
 fn refusal(sight: &Sight<'_>, object: &Value) -> Option<Finding> {
     let failure = AnyObject(object).conditions().of_type("ReplicaFailure");
     let events = if failure.is_true() {
@@ -159,7 +163,7 @@ fn refusal(sight: &Sight<'_>, object: &Value) -> Option<Finding> {
     } else {
         event?.said()
     };
-    // A StatefulSet reports its own wait under the same reason, and has sent no request then.
+    // A StatefulSet uses the same reason when it is only waiting and has not sent a request.
     if said.starts_with("Pod ") && said.split(' ').nth(2) == Some(POD_WAITS) {
         let finding = Finding::waiting(format!("{said}."));
         return Some(finding.advise("The StatefulSet creates the pod when that object is gone."));
@@ -179,6 +183,7 @@ pub(crate) fn job(sight: &Sight<'_>, job: Job<'_>) -> Finding {
     let worst = pod::worst(sight, &sight.owned(PODS, job.json()));
     if failed.is_true() {
         let end = format!("The Job has failed for good: {}.", failed.said());
+        // A Job that exceeds its deadline kills its pods, so their failures are not the cause.
         return match worst.filter(|finding| {
             finding.weight == Weight::Broken && failed.reason() != "DeadlineExceeded"
         }) {

@@ -1,4 +1,4 @@
-//! Calls into one pod: values, instances, bounds and failures.
+//! Calls into one pod: values, instances, limits and failures.
 
 use futures_util::future::join_all;
 use tokio::time::Instant;
@@ -266,7 +266,7 @@ async fn a_call_beyond_its_time_fuel_or_memory_fails_alone_on_any_member() {
             CallErrorKind::Trap,
             "wasm backtrace",
         );
-        // Each call has the whole fuel, and together they need more.
+        // Each call gets the full fuel allowance, although together they use more.
         for calls in 1..=1_000 {
             assert_eq!(act(&client, "calls", 0).await.unwrap(), calls.to_string());
         }

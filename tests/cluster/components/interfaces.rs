@@ -1,4 +1,4 @@
-//! The host's own interfaces: their callers, their state, their grants, and their defects.
+//! The host's own interfaces: their callers, state, grants and bugs.
 
 use coracle::wasmtime::component::{Access, Accessor, StreamReader};
 use coracle::wasmtime::{AsContextMut as _, Result};

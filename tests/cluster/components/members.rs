@@ -7,7 +7,8 @@ use futures_util::future::join_all;
 
 use super::*;
 
-/// The Deployment `web` with a Service. Only scale to zero needs a cluster IP, and with it a port.
+/// Returns the Deployment `web` with a Service. Only scale to zero needs a cluster IP, and
+/// therefore a port.
 fn web(replicas: u32, version: &str, annotations: Value) -> String {
     let mut pod = pod("web", &[("instances", "pooled")]);
     pod["spec"]["containers"][0]["env"] = json!([{"name": "VERSION", "value": version}]);
@@ -53,7 +54,7 @@ async fn deploy(cluster: &Cluster, replicas: u32, annotations: Value) -> Compone
     client
 }
 
-/// Rolls `web` to another version while eight callers call it, each of which must succeed.
+/// Rolls `web` to another version while eight callers call it. Every call must succeed.
 async fn roll_under_load(
     cluster: &Cluster,
     client: &ComponentClient,

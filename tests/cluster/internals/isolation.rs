@@ -86,7 +86,7 @@ fn send(
     )
 }
 
-/// A body that stops after these bytes, and never ends.
+/// Returns a body that stalls after these bytes and never ends.
 fn unfinished(bytes: Bytes) -> Body {
     Body::from_stream(stream::iter([Ok::<_, std::io::Error>(bytes)]).chain(stream::pending()))
 }

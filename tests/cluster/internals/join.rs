@@ -1,4 +1,4 @@
-//! Joins that are interrupted, tokens that are written by hand, and the thousandth join.
+//! Interrupted joins, handwritten tokens, and the thousandth join.
 
 use std::time::Duration;
 
@@ -37,7 +37,7 @@ fn credential_of(token: &str) -> &str {
     token.split_once("::").unwrap().1
 }
 
-/// Sends the request of a joining worker, and does nothing with the answer.
+/// Sends the request of a joining worker, and does not act on the response.
 async fn apply(cluster: &Cluster, credential: &str, key: &KeyPair) -> Result<MemberId, Status> {
     let application = Application {
         credential: credential.into(),
@@ -74,7 +74,7 @@ async fn write(cluster: &Cluster, writes: Vec<Write>) {
         .unwrap();
 }
 
-/// The Secret of a token that does not expire, with these further fields.
+/// Returns the Secret of a non-expiring token, with these additional fields.
 fn token_secret(id: &str, fields: &[(&str, &str)]) -> Write {
     let usual = [
         ("token-id", id),

@@ -22,7 +22,7 @@ const REPLACE_KEYS: &str = "POST /coracle/v1/keys/replace";
 
 const REMEDY: &str = "`coracle keys replace`";
 
-/// How a client proves who it is.
+/// How a client authenticates.
 enum Client {
     Token(String),
     Certificate(Credential),
@@ -32,7 +32,7 @@ fn administrator_of(cluster: &Cluster) -> Client {
     Client::Token(cluster.token())
 }
 
-/// A certificate that is signed now.
+/// Returns a freshly signed client certificate.
 fn certificate(cluster: &Cluster, user: &str) -> Client {
     let server = cluster.server();
     let holder = Holder::User {
@@ -42,7 +42,7 @@ fn certificate(cluster: &Cluster, user: &str) -> Client {
     Client::Certificate(Credential::new(&*server.api.keyring.identity(), holder))
 }
 
-/// Sends `METHOD PATH`, and returns the body of a success or the message of a refusal.
+/// Sends `METHOD PATH`, and returns the body on success or the error message.
 async fn ask(cluster: &Cluster, client: &Client, line: &str) -> Result<Value, String> {
     let (method, path) = line.split_once(' ').unwrap();
     let request = http::Request::builder()
@@ -127,7 +127,7 @@ async fn an_unreadable_revocation_list_refuses_all_certificates_until_the_keys_a
             .contains(REMEDY)
     );
 
-    // The replacement is refused until the removed member has left the Raft group.
+    // The replacement is rejected until the removed member has left the Raft group.
     tokio::time::sleep(std::time::Duration::from_mins(1)).await;
     ask(&cluster, &admin, REPLACE_KEYS).await.unwrap();
     ask(&cluster, &jane, NAMESPACES).await.unwrap_err();

@@ -298,8 +298,8 @@ impl tracing::Subscriber for Spans {
 #[tokio::test(start_paused = true)]
 async fn each_request_and_each_reconcile_has_a_span() {
     let lines = Arc::default();
-    // With only one subscriber, `tracing` lets the first thread at a span decide for all, and that
-    // may be another test's.
+    // With only one subscriber, `tracing` lets the first thread that reaches a span decide for all
+    // threads, and that may be another test's thread.
     let _second = tracing::Dispatch::new(Spans(Arc::default()));
     let _guard = tracing::subscriber::set_default(Spans(Arc::clone(&lines)));
     let cluster = Cluster::builder()

@@ -15,7 +15,7 @@ use tower::ServiceExt as _;
 
 use super::Internals as _;
 
-/// A cluster's router as a user reaches it over a socket.
+/// Returns a cluster's router as an external user sees it.
 fn outside(
     cluster: &Cluster,
     user: &str,

@@ -10,7 +10,7 @@ use http::{Method, StatusCode};
 
 use super::Internals as _;
 
-/// Gives `ops` every path, and `till` the list of one ServiceAccount's keys.
+/// Grants `ops` access to every path, and lets `till` list one ServiceAccount's keys.
 const ROLES: &str = "
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole

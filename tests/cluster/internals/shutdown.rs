@@ -96,7 +96,7 @@ async fn a_data_directory_is_in_use_until_the_node_has_removed_its_containers() 
     let (cluster, _) = with_a_slow_runtime(Cluster::builder().data_dir(directory.path())).await;
     let mut views = cluster.server().replica.views.clone();
     drop(cluster);
-    // The brain ends after it has closed the log.
+    // The control loop exits after it has closed the log.
     while views.changed().await.is_ok() {}
     let error = Cluster::builder()
         .nodes(0)

@@ -39,8 +39,8 @@ fn request(user: &str, groups: &[&str], hosts: &[&str]) -> rcgen::CertificateSig
     params.serialize_request(&tls::new_key().unwrap()).unwrap()
 }
 
-/// Creates and approves a request of jane's. Returns the status that the signer writes, or the code
-/// of the refusal.
+/// Creates and approves a request from jane. Returns the status that the signer writes, or the
+/// error code.
 async fn approved(
     server: &HttpServer,
     name: &str,

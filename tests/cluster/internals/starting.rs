@@ -1,4 +1,4 @@
-//! Tests of a member between its start and the moment at which it has every acknowledged write.
+//! Tests of a member that has started but does not have every acknowledged write yet.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -43,7 +43,7 @@ async fn fill(cluster: &Cluster) -> String {
         .to_owned()
 }
 
-/// The status and the body of a GET. An empty token is an anonymous client.
+/// Returns the status and body of a GET. An empty token means an anonymous client.
 async fn get(server: &Arc<HttpServer>, token: &str, uri: &str) -> (u16, String) {
     let mut request = http::Request::get(uri);
     if !token.is_empty() {
@@ -61,7 +61,8 @@ async fn get(server: &Arc<HttpServer>, token: &str, uri: &str) -> (u16, String) 
     )
 }
 
-/// Asks for the ConfigMap in every way. Each answer must have it, or tell the client to try again.
+/// Requests the ConfigMap in every possible way. Each response must contain it or tell the client
+/// to retry.
 async fn is_found(server: &Arc<HttpServer>, tokens: [&str; 2]) -> bool {
     let ways = ["/kept", "", "?resourceVersion=0", "/kept?resourceVersion=0"];
     let asked = tokens
@@ -97,7 +98,7 @@ async fn a_single_member_that_replays_its_log_never_answers_from_an_empty_store(
     cluster.member(1).stop().await;
     for _ in 0..5 {
         let member = Member::begin(&cluster.member_set().process, MemberId(1), None).unwrap();
-        // The client begins when the member first takes itself for the only one, because it then
+        // Start the client when the member first believes that it is the only one, because it then
         // skips the read barrier.
         let alone = async {
             while member.server.replica.readiness().needs_barrier() {

@@ -18,7 +18,7 @@ use super::Internals as _;
 const CONFIG_MAPS: &str =
     "/api/v1/namespaces/default/configmaps?watch=1&fieldSelector=metadata.name%3Dseen";
 
-/// The code of an end in good order.
+/// The close code for a normal closure.
 const NORMAL: [u8; 2] = 1000_u16.to_be_bytes();
 
 fn asking(protocols: &str) -> HeaderMap {
@@ -33,7 +33,7 @@ fn asking(protocols: &str) -> HeaderMap {
         .collect()
 }
 
-/// A browser's request for a WebSocket, over a connection of its own.
+/// Sends a browser's WebSocket handshake over a new connection.
 async fn open(cluster: &Cluster, path: &str, origin: &str, protocols: &str) -> Response<Incoming> {
     let (client, server) = tokio::io::duplex(64 << 10);
     let router = coracle_server::http::router(cluster.server());

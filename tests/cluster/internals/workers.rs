@@ -147,7 +147,7 @@ async fn a_worker_can_neither_send_a_message_of_the_group_nor_tell_a_member_that
     .unwrap();
     assert!(desk.server().replica.status().await.is_some() && !desk.was_removed());
 
-    // The worker now answers each greeting of the desk with "removed".
+    // The worker now responds to each hello from the desk with "removed".
     until("the worker is reached", || of_desk.reaches(network.me)).await;
     network.roster.update(vec![MemberRecord {
         wants: Wants::Removed,

@@ -128,7 +128,7 @@ async fn pruning_spares_what_holds_the_files_objects_and_what_a_controller_owns(
         "{text}"
     );
     assert!(!text.contains(" pruned\n"), "{text}");
-    // The spared objects stay members.
+    // The spared objects remain members of the set.
     let (_, text) = post(&cluster, PRUNE, &kept).await;
     assert!(text.contains("/boats.example.com pruned\n"), "{text}");
 }

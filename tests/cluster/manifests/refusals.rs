@@ -1,4 +1,5 @@
-//! Files with an object that the API server refuses until another object of the file is written.
+//! Manifests with an object that the API server rejects until another object in the file is
+//! written.
 
 use coracle::WebhookScript;
 
@@ -22,7 +23,7 @@ const ARK: &str = "/apis/example.com/v1/namespaces/shop/boats/ark";
 async fn an_object_whose_webhook_is_down_does_not_hold_back_the_service_of_the_webhook() {
     let cluster = cluster().await;
     let operator = file(&[SHOP, DEFINITION, WEBHOOK, BOAT, OPERATOR]);
-    // The second round finds the webhook stored already, so that the check fails too.
+    // In the second round the webhook is already stored, so the dry run fails too.
     for _ in 0..2 {
         let (code, text) = post(&cluster, "apply", &operator).await;
         assert!(

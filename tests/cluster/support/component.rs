@@ -1,4 +1,4 @@
-//! Programs of `tests/guests`, built once a test run.
+//! The programs in `tests/guests`, built once per test run.
 
 use std::path::PathBuf;
 use std::process::Command;

@@ -9,7 +9,7 @@ fn autoscaler(api_version: &str, kind: &str) -> String {
     json!({"apiVersion": "autoscaling/v1", "kind": "HorizontalPodAutoscaler", "metadata": {"name": "web"}, "spec": spec}).to_string()
 }
 
-/// A Deployment without a size of its own, whose pods request 100m and use so much.
+/// Returns a Deployment without a replica count, whose pods request 100m and use `cpu`.
 fn using(cpu: &str) -> String {
     let mut web: Value = serde_json::from_str(&deployment("web", 1)).unwrap();
     web["spec"].as_object_mut().unwrap().remove("replicas");

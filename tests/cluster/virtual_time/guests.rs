@@ -1,11 +1,11 @@
-//! Real guests on the test's own runtime: how they start, wait and end.
+//! Real guests on the test's own runtime: how they start, wait and exit.
 
 use super::*;
 use crate::support::component::component;
 
 const TRAP: &str = r#"(module (func (export "_start") unreachable))"#;
 const SPIN: &str = r#"(module (func (export "_start") (loop (br 0))))"#;
-/// Sleeps for an hour, and fails unless the wall clock has gone on by it.
+/// Sleeps for an hour, and fails unless the wall clock has advanced by that much.
 const SLEEP: &str = r#"(module
     (import "wasi_snapshot_preview1" "poll_oneoff" (func $poll (param i32 i32 i32 i32) (result i32)))
     (import "wasi_snapshot_preview1" "clock_time_get" (func $time (param i32 i64 i32) (result i32)))
@@ -19,7 +19,7 @@ const SLEEP: &str = r#"(module
         (i64.store (i32.const 24) (i64.const 3600000000000))
         (if (call $poll (i32.const 0) (i32.const 64) (i32.const 1) (i32.const 128)) (then unreachable))
         (if (i64.lt_u (i64.sub (call $now) (local.get $start)) (i64.const 3600000000000)) (then unreachable))))"#;
-/// A command: its `run` succeeds.
+/// A command component whose `run` succeeds.
 const COMMAND: &str = r#"(component
     (core module $m (func (export "run") (result i32) (i32.const 0)))
     (core instance $i (instantiate $m))
@@ -179,8 +179,9 @@ async fn a_command_component_succeeds() {
         .unwrap();
 }
 
-/// Runs a program of `tests/guests` that exits with 1 on termination, or never if it is `deaf`. Its
-/// pod has 100 seconds, then 40 of grace. Returns how and when it ended.
+/// Runs a program from `tests/guests` that exits with 1 on termination, or never if it is `deaf`.
+/// Its pod runs for 100 seconds, followed by a 40-second grace period. Returns how and when it
+/// exited.
 async fn steadfast(words: Value) -> (Value, u64) {
     let cluster = virtual_cluster()
         .nodes(1)
@@ -276,7 +277,7 @@ async fn guests_of_a_cluster_that_is_gone_run_no_more() {
         .await
         .unwrap();
     one.shutdown().await;
-    // A guest that spun on would hold this up for minutes.
+    // A guest that kept spinning would delay this for minutes.
     let real = Instant::now();
     tokio::time::sleep(Duration::from_hours(10)).await;
     assert!(real.elapsed() < REAL_TIME_MAX);
@@ -287,7 +288,7 @@ async fn an_import_ends_the_back_off_of_a_pod_that_waits_for_the_image() {
     let cluster = cluster().await;
     let pod = "{apiVersion: v1, kind: Pod, metadata: {name: late}, spec: {restartPolicy: Never, containers: [{name: c, image: late}]}}";
     cluster.apply(pod).await.unwrap();
-    // The back-off has reached five minutes by then.
+    // The backoff has reached five minutes by then.
     tokio::time::sleep(std::time::Duration::from_secs(400)).await;
     cluster.add_image("late", COMMAND.as_bytes()).unwrap();
     cluster

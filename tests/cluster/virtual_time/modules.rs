@@ -24,7 +24,7 @@ fn grows(steps: u32) -> String {
     )
 }
 
-/// Runs this many million instructions, and ends.
+/// Runs this many million instructions and exits.
 fn counts(millions: u32) -> String {
     format!(
         r#"(module (func (export "_start") (local $i i32)
@@ -109,7 +109,8 @@ async fn run(cluster: &Cluster, name: &str, spec: &str) {
     cluster.apply(&pod).await.unwrap();
 }
 
-/// Checks that a pod reaches a phase after `seconds`, or one more for its start and its status.
+/// Checks that a pod reaches a phase after `seconds`, allowing one extra second for startup and the
+/// status update.
 async fn check_end(cluster: &Cluster, name: &str, phase: &str, seconds: u64) {
     let started = cluster.now();
     cluster
@@ -201,7 +202,7 @@ async fn containers_share_the_cpu_and_the_memory_of_their_pod() {
         )
         .await;
     }
-    // Twice two seconds of a core take eight seconds of half a core.
+    // Two runs of two core-seconds take eight seconds at half a core.
     check_end(&cluster, "counts", "Succeeded", 8).await;
     let grows = read(&cluster, "/api/v1/namespaces/default/pods/grows").await;
     assert_eq!(grows["status"].to_string().matches("OOMKilled").count(), 1);
@@ -209,7 +210,7 @@ async fn containers_share_the_cpu_and_the_memory_of_their_pod() {
 
 #[tokio::test(start_paused = true)]
 async fn instructions_take_time_and_more_of_it_with_less_cpu() {
-    // Twenty-one million instructions are two seconds of a core and a little.
+    // 21 million instructions take a little over two core-seconds.
     let cluster = start(&[("counts", &counts(21))]).await;
     for (name, limits, seconds) in [
         ("whole", "", 2),

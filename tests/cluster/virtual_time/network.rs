@@ -1,5 +1,5 @@
-//! Sockets of guests over a whole cluster: services by name, datagrams and policies, with a program
-//! of the standard library.
+//! Guest sockets across a cluster: Services by name, datagrams and policies, using a program built
+//! on the standard library.
 
 use std::process::Command;
 use std::sync::LazyLock;
@@ -48,7 +48,7 @@ async fn serve(cluster: &Cluster, name: &str, args: &[&str], protocol: &str) {
         .unwrap();
 }
 
-/// Waits until a pod has ended, and returns its last message.
+/// Waits until a pod has terminated, and returns its last message.
 async fn said(cluster: &Cluster, name: &str, phase: &str) -> String {
     let ended = cluster
         .wait_for(
@@ -174,7 +174,7 @@ async fn guests_of_the_newest_wasi_sleep_for_an_hour_of_the_tests_time_and_find_
     let passed = cluster.now().duration_since(started).unwrap();
     assert!((3600..3610).contains(&passed.as_secs()), "{passed:?}");
     serve(&cluster, "web", &["serve", "7000"], "TCP").await;
-    // The endpoints may be a moment behind the pod.
+    // The endpoints may briefly lag behind the pod.
     run(
         &cluster,
         "client",

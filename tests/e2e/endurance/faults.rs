@@ -1,4 +1,4 @@
-//! The faults of members: one thing after the other, in an order that the seed says.
+//! The faults that hit members, one at a time, in an order determined by the seed.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -12,22 +12,22 @@ use super::members::Members;
 use super::shared::{JSON, Phase, Shared, clock};
 use super::{NAMES, say, say_figures};
 
-/// How long a member sleeps, in seconds. Of a short run that is a part.
+/// How long a member is suspended, in seconds. A short run uses a fraction of this.
 const ASLEEP: std::ops::RangeInclusive<u64> = 5..=60;
-/// How long it is quiet between two of these, in seconds.
+/// The quiet time between two faults, in seconds.
 const QUIET: std::ops::RangeInclusive<u64> = 3..=20;
-/// How long it may take until a member leads while all members run.
+/// How long an election may take while all members are running.
 const ELECTION: Duration = Duration::from_mins(1);
 /// How long a shortage lasts before and after the member's restart, in seconds.
 const SHORTAGE: std::ops::RangeInclusive<u64> = 5..=12;
 /// How long a change of the greedy guests may take.
 const CHANGE: Duration = Duration::from_mins(2);
-/// The interval between reports, so that an interrupted run leaves its figures.
+/// The interval between reports, so that an interrupted run still leaves its figures.
 const REPORT: Duration = Duration::from_mins(5);
 /// The interval between checks of the processes.
 const LOOK: Duration = Duration::from_millis(250);
 
-/// Everything that happens, as often as it comes in a round.
+/// The faults of one round, each listed as often as it occurs.
 const ROUND: [Fault; 14] = [
     Fault::LeaderKilled,
     Fault::LeaderKilled,
@@ -49,22 +49,22 @@ const ROUND: [Fault; 14] = [
 enum Fault {
     LeaderKilled,
     FollowerKilled,
-    /// A member sleeps: its connections stay, and it does not answer.
+    /// A member is suspended. Its connections stay open, but it does not respond.
     Asleep,
-    /// The same, and another member is killed meanwhile: the third is alone, and nothing can be
+    /// Like `Asleep`, but another member is killed meanwhile. The third is alone, so nothing can be
     /// written.
     Alone,
-    /// A member is killed, and its disk forgets all unsynced writes.
+    /// A member is killed, and its disk loses all unsynced writes.
     PowerCut,
     /// Another program fills a member's disk, and the member restarts meanwhile.
     DiskFull,
-    /// A DaemonSet takes all that it can, and a member restarts meanwhile.
+    /// A DaemonSet consumes all that it can, and a member restarts meanwhile.
     Greedy(Greed),
-    /// In good order, as for an upgrade.
+    /// A member is stopped gracefully, as for an upgrade.
     Stopped,
 }
 
-/// Lets things happen until a run's time is over.
+/// Injects faults until the run's time is up.
 pub(super) struct Faults<'a> {
     pub(super) members: &'a mut Members,
     pub(super) shared: &'a Shared,
@@ -102,8 +102,8 @@ impl Faults<'_> {
         self.shared.phase() == Phase::Load && self.shared.elapsed() < self.time
     }
 
-    /// A node under disk pressure refuses pods for five minutes. So disks fill only in the middle
-    /// of a run.
+    /// Returns whether a fault may happen now. A node under disk pressure rejects pods for five
+    /// minutes, so disks only fill up in the middle of a run.
     fn suits(&self, fault: Fault) -> bool {
         let is_middle = (self.time / 3..self.time * 2 / 3).contains(&self.shared.elapsed());
         match fault {
@@ -175,7 +175,7 @@ impl Faults<'_> {
         }
     }
 
-    /// Starts a member again, at once or after a while.
+    /// Restarts a member, immediately or after a while.
     fn back(&mut self, index: usize) -> Result<(), String> {
         if self.rng.bool() {
             self.rest(1..=10)?;
@@ -275,7 +275,7 @@ impl Faults<'_> {
         killed.map_or(Ok(()), |killed| self.members.until_up(killed))
     }
 
-    /// The leader, once that is one that may be killed.
+    /// Waits until the leader is a member that may be killed, and returns it.
     fn leader_to_kill(&mut self) -> Result<usize, String> {
         let deadline = Instant::now() + ELECTION;
         loop {
@@ -316,7 +316,7 @@ impl Faults<'_> {
         NAMES.iter().position(|name| leader["name"] == *name)
     }
 
-    /// Lets some seconds pass, while no process may end.
+    /// Waits for some seconds, during which no process may exit.
     fn rest(&mut self, seconds: std::ops::RangeInclusive<u64>) -> Result<(), String> {
         let end = Instant::now() + Duration::from_secs(self.rng.u64(seconds));
         while Instant::now() < end && self.shared.phase() == Phase::Load {

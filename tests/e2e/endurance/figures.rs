@@ -1,4 +1,4 @@
-//! Each process's resource usage by the second, and whether it grows.
+//! Samples each process's resource usage once per second, and checks whether it grows.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -11,25 +11,25 @@ use super::NAMES;
 
 /// The interval between samples of the processes.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// The time to fill the watch window, a member's largest structure. Before that every process
-/// grows.
+/// The time that it takes to fill the watch window, a member's largest structure. Until then, every
+/// process grows.
 const FILLING: Duration = Duration::from_mins(5);
-/// By how much the last quarter of a run may exceed the second.
+/// The fraction by which usage in the last quarter of a run may exceed that in the second.
 const PART: f64 = 0.1;
-/// The measured resources, each with its allowed fluctuation from clients.
+/// The measured resources, each with the fluctuation that clients may cause.
 const TAKEN: [(&str, f64); 3] = [
     ("resident MiB", 0.0),
     ("open files", 16.0),
     ("threads", 4.0),
 ];
 
-/// A process at a moment.
+/// One sample of a process.
 #[derive(Clone, Copy, Debug, PartialEq)]
 struct Sample {
     member: usize,
     process: u32,
     at: Duration,
-    /// As [`TAKEN`] says.
+    /// The usage of each resource in [`TAKEN`].
     taken: [f64; TAKEN.len()],
 }
 
@@ -41,7 +41,7 @@ struct Kept {
     ended: AtomicBool,
 }
 
-/// Looks at the processes until it is dropped.
+/// Samples the processes until it is dropped.
 #[derive(Debug)]
 pub(super) struct Figures {
     kept: Arc<Kept>,
@@ -69,24 +69,24 @@ impl Figures {
         }
     }
 
-    /// A member has this process from now on; zero for none.
+    /// Records a member's current PID, or zero if it has no process.
     pub(super) fn note(&self, member: usize, process: u32) {
         self.kept.processes[member].store(process, Ordering::Relaxed);
     }
 
-    /// A function that returns the member's present process.
+    /// Returns a function that reports the member's current PID.
     pub(super) fn process_of(&self, member: usize) -> impl Fn() -> u32 + use<> {
         let kept = Arc::clone(&self.kept);
         move || kept.processes[member].load(Ordering::Relaxed)
     }
 
-    /// Takes no samples while `is_paused`. A greedy guest's memory and files are no growth of its
+    /// Pauses or resumes sampling. A greedy guest's memory and files do not count as growth of its
     /// member.
     pub(super) fn pause(&self, is_paused: bool) {
         self.kept.is_paused.store(is_paused, Ordering::Relaxed);
     }
 
-    /// A line a member, and the resources that have grown.
+    /// Returns a table with one line per member, and the resources that have grown.
     pub(super) fn table(&self) -> (String, Vec<String>) {
         let samples = self
             .kept
@@ -116,7 +116,7 @@ impl Figures {
                 .copied()
                 .filter(|sample| sample.at >= quarter)
                 .collect();
-            // A process that began later was not full in the second quarter.
+            // A process that started later had not filled its window by the second quarter.
             let is_one = later
                 .windows(2)
                 .all(|pair| pair[0].process == pair[1].process);
@@ -162,7 +162,7 @@ impl Kept {
     fn look(&self, at: Duration) {
         for (member, process) in self.processes.iter().enumerate() {
             let process = process.load(Ordering::Relaxed);
-            // A process that has ended takes nothing any more.
+            // A process that has exited has no usage.
             if let Some(taken) = taken(process) {
                 let sample = Sample {
                     member,
@@ -190,7 +190,7 @@ fn taken(process: u32) -> Option<[f64; TAKEN.len()]> {
     ])
 }
 
-/// The number after `field` in the first line that begins with it.
+/// Parses the number after `field` in the first line that starts with it.
 pub(super) fn number(text: &str, field: &str) -> Option<f64> {
     let line = text.lines().find_map(|line| line.strip_prefix(field))?;
     line.split_whitespace().next()?.parse().ok()

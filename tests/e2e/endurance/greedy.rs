@@ -1,4 +1,4 @@
-//! Guests without limits that take all that they can, on every node at once.
+//! Guests without limits that consume all that they can, on every node at once.
 
 use serde_json::{Value, json};
 
@@ -7,7 +7,7 @@ use crate::harness::Guest;
 pub(super) const DAEMON_SETS: &str = "/apis/apps/v1/namespaces/default/daemonsets";
 pub(super) const PODS: &str = "/api/v1/namespaces/default/pods?labelSelector=app%3Dgreedy";
 
-/// The resource that a guest takes.
+/// The resource that a guest exhausts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Greed {
     Memory,
@@ -27,7 +27,8 @@ impl Greed {
         }
     }
 
-    /// The module's text. After a refusal, the guest keeps its files and tries again.
+    /// Returns the module's text. When a request is denied, the guest keeps its files and tries
+    /// again.
     pub(super) fn module(self) -> String {
         let open = "(call $open (i32.const 4) (i32.const 0) (i32.const 8) (i32.const 1) (i32.const 1) \
                     (i64.const 64) (i64.const 64) (i32.const 0) (i32.const 20))";

@@ -1,8 +1,8 @@
 //! Hostile clients: patches that double or wrap values, deeply nested bodies, huge managed fields,
 //! and floods of idle connections.
 //!
-//! A server that keeps its bounds refuses such requests and goes on. One that does not would need a
-//! few GiB for a patch that doubles, and not all of the machine.
+//! A server that enforces its limits rejects such requests and carries on. One that does not would
+//! need a few GiB for a doubling patch, but would not exhaust the machine.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -17,16 +17,16 @@ use tokio::time::timeout;
 use super::shared::{JSON, Phase, Server, Shared};
 use crate::harness::http::Answer;
 
-/// Where their objects are, so few that they cannot fill a store.
+/// The namespace of these clients' objects, which are too few to fill the store.
 pub(super) const NAMESPACE: &str = "hostile";
 const OBJECTS: u8 = 4;
 /// How often a patch doubles a value.
 const DOUBLINGS: usize = 22;
-/// How deep bodies nest that no parser should follow.
+/// The nesting depth of bodies that every parser should reject.
 const LEVELS: usize = 100_000;
-/// How many bytes of managed fields come at once: as much as a request may have, or a little more.
+/// The size of the managed fields in one request: the request limit, or a little more.
 const FIELDS_BYTES: usize = 3 << 20;
-/// How many connections come at once, and how long those stay that say nothing more.
+/// How many connections open at once, and how long the idle ones stay open.
 const CROWD: usize = 100;
 const SLOW_MAX: Duration = Duration::from_secs(70);
 
@@ -43,7 +43,7 @@ pub(super) async fn ask(shared: Arc<Shared>, mut rng: Rng) -> Result<(), String>
         let server = shared.server(&mut rng);
         let name = format!("victim-{}", rng.u8(..OBJECTS));
         let object = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}, "data": {"a": "b"}});
-        // It may be there already, or the member may be down.
+        // Ignore errors, because it may already exist or the member may be down.
         let _ = server
             .ask("POST", &collection(), JSON, object.to_string().into_bytes())
             .await;
@@ -165,7 +165,7 @@ fn request(rng: &mut Rng, name: &str) -> (&'static str, &'static str, &'static s
     }
 }
 
-/// Comes in crowds and goes at once, or begins something and does not go on.
+/// Opens many connections at once, and either closes them immediately or stalls after a few bytes.
 pub(super) async fn connect(shared: Arc<Shared>, mut rng: Rng) -> Result<(), String> {
     let mut kept = Vec::new();
     while shared.phase() == Phase::Load {
@@ -179,7 +179,8 @@ pub(super) async fn connect(shared: Arc<Shared>, mut rng: Rng) -> Result<(), Str
                 break;
             };
             shared.count("connections that said nothing of use");
-            // The begin of a handshake, or of a request that this port does not take, or nothing.
+            // Send the start of a handshake, the start of a request that this port does not accept,
+            // or nothing.
             let begin: &[u8] = [
                 &b"\x16\x03\x01\x02\x00\x01"[..],
                 b"GET / HTTP/1.1\r\nhost: ",
@@ -195,7 +196,7 @@ pub(super) async fn connect(shared: Arc<Shared>, mut rng: Rng) -> Result<(), Str
     Ok(())
 }
 
-/// Asks for everything that there is, and takes little of it.
+/// Requests everything, and reads very little of the response.
 async fn read_slowly(shared: &Shared, server: &Server, rng: &mut Rng) {
     let path = format!(
         "/api/v1/namespaces/{}/configmaps?watch=true",

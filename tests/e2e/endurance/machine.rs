@@ -1,5 +1,5 @@
-//! The small machine of a member: a memory cgroup, few descriptors, and a file system that can fill
-//! up and lose its power.
+//! The small machine that a member runs on: a memory cgroup, few file descriptors, and a file
+//! system that can fill up and lose power.
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -16,8 +16,8 @@ const DISK_BYTES: u64 = 512 << 20;
 const DESCRIPTORS: &str = "--nofile=1024:1024";
 /// The file that fills the disk.
 const FILLER: &str = "videos";
-/// Linux's `EXT4_IOC_SHUTDOWN` with `EXT4_GOING_FLAGS_NOLOGFLUSH`: nothing that is not on the
-/// device yet gets there.
+/// Linux's `EXT4_IOC_SHUTDOWN` with `EXT4_GOING_FLAGS_NOLOGFLUSH`, which discards everything that
+/// has not reached the device yet.
 const SHUTDOWN: &str = "import fcntl, os, struct, sys; fcntl.ioctl(os.open(sys.argv[1], os.O_RDONLY), 0x8004587D, struct.pack('I', 2))";
 /// How long a client's open file may delay the unmount.
 const UNMOUNT: Duration = Duration::from_secs(40);
@@ -69,7 +69,7 @@ impl Machine {
         command
     }
 
-    /// Drops all unsynced writes. The member's process must have ended.
+    /// Discards all unsynced writes. The member's process must have exited.
     pub(crate) fn cut_power(&self) -> Result<(), String> {
         run(Command::new("python3")
             .args(["-c", SHUTDOWN])
@@ -81,8 +81,8 @@ impl Machine {
             }
             std::thread::sleep(Duration::from_millis(100));
         }
-        // Another mount namespace may still hold the old file system. A mount of the same image
-        // would get it back, shut down.
+        // Another mount namespace may still hold the old file system. Mounting the same image would
+        // return it in its shut-down state, so mount a copy.
         let copy = self.outside.path().join("copy");
         run(Command::new("cp")
             .arg("--sparse=always")
@@ -93,7 +93,7 @@ impl Machine {
         self.mount()
     }
 
-    /// Takes the disk's free bytes, as another program would.
+    /// Uses up the disk's free space, as another program might.
     pub(super) fn fill_disk(&self) -> Result<(), String> {
         let filler = File::options()
             .create(true)
@@ -113,7 +113,7 @@ impl Machine {
             .map_err(|error| format!("the disk stays full: {error}"))
     }
 
-    /// Leaves the image and the output for a diagnosis, and returns their folder.
+    /// Keeps the image and the output for diagnosis, and returns their directory.
     pub(super) fn keep_files(&mut self) -> &Path {
         self.outside.disable_cleanup(true);
         self.outside.path()

@@ -1,7 +1,7 @@
 //! One or three members, each a process on a small machine, and the operations on them.
 //!
-//! A process ends when this module ends it, and at no other time. The first of three members is
-//! never killed, so that it shows any growth.
+//! A process must only exit when this module stops it. The first of three members is never killed,
+//! so that it reveals any growth.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
@@ -13,15 +13,14 @@ use super::figures::Figures;
 use super::machine::Machine;
 use crate::harness::{Cluster, Ran};
 
-/// How long a start may take, and an end.
+/// How long a start or a stop may take.
 const START: Duration = Duration::from_mins(2);
 const END: Duration = Duration::from_mins(1);
 /// The polling interval.
 const LOOK: Duration = Duration::from_millis(100);
-/// The text in the program's log that marks an internal defect.
+/// The text in the binary's log that marks an internal error.
 const DEFECT: &str = "a defect";
 
-/// The processes.
 pub(super) struct Members {
     clusters: Vec<Cluster>,
     machines: Vec<Machine>,
@@ -30,7 +29,7 @@ pub(super) struct Members {
 }
 
 impl Members {
-    /// Starts this many members that vote.
+    /// Starts this many voting members.
     pub(super) fn start(program: &Path, count: usize) -> Result<Self, String> {
         let clusters: Vec<_> = (0..count).map(|_| Cluster::elsewhere()).collect();
         let machines = clusters
@@ -98,12 +97,12 @@ impl Members {
         self.figures.note(index, cluster.pid());
     }
 
-    /// Starts a member again, which then waits until there is a majority.
+    /// Restarts a member, which then waits for quorum.
     pub(super) fn begin_again(&mut self, index: usize) {
         self.begin(index, &["up"]);
     }
 
-    /// Waits until a member says that it is up.
+    /// Waits until a member reports that it is up.
     pub(super) fn until_up(&mut self, index: usize) -> Result<(), String> {
         let deadline = Instant::now() + START;
         loop {
@@ -125,7 +124,8 @@ impl Members {
         }
     }
 
-    /// Whether all of them still run that should, and none found a defect.
+    /// Checks that every member that should be running still is, and that none has logged an
+    /// internal error.
     pub(super) fn check(&mut self) -> Result<(), String> {
         for (cluster, name) in self.clusters.iter_mut().zip(NAMES) {
             if let Some(status) = cluster.has_ended() {
@@ -139,7 +139,7 @@ impl Members {
         Ok(())
     }
 
-    /// Checks that a member's output reports no defect.
+    /// Checks that a member's output reports no internal error.
     fn check_output(&self, index: usize) -> Result<(), String> {
         let output = self.clusters[index].output();
         match output.lines().find(|line| line.contains(DEFECT)) {
@@ -151,7 +151,7 @@ impl Members {
         }
     }
 
-    /// Waits for the end of a process that was asked for, or brought about.
+    /// Waits for a process to exit after it was stopped or killed.
     fn end(&mut self, index: usize, why: &str) -> Result<ExitStatus, String> {
         let deadline = Instant::now() + END;
         loop {
@@ -172,7 +172,7 @@ impl Members {
         self.end(index, "it was killed").map(drop)
     }
 
-    /// Asks a member to stop, which it must do in good order.
+    /// Asks a member to stop, and checks that it exits cleanly.
     pub(super) fn stop(&mut self, index: usize) -> Result<(), String> {
         self.clusters[index].tell("INT");
         let status = self.end(index, "it was asked to stop")?;
@@ -195,14 +195,14 @@ impl Members {
         self.clusters[index].tell("CONT");
     }
 
-    /// Stops all of them, one after the other.
+    /// Stops all members, one at a time.
     pub(super) fn stop_all(&mut self) -> Result<(), String> {
         (0..self.clusters.len())
             .rev()
             .try_for_each(|index| self.stop(index))
     }
 
-    /// Leaves the files of all of them for a later diagnosis; where they are.
+    /// Keeps all members' files for later diagnosis, and returns where they are.
     pub(super) fn keep_files(&mut self) -> String {
         let paths = self
             .machines
@@ -213,7 +213,8 @@ impl Members {
 }
 
 impl Drop for Members {
-    /// A cgroup can go only after its process, and a home only after its file system.
+    /// The order matters: a cgroup can only be removed after its process, and a home directory only
+    /// after its file system.
     fn drop(&mut self) {
         for cluster in &mut self.clusters {
             cluster.kill();

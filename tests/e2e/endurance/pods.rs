@@ -1,4 +1,5 @@
-//! Pods that crash, go and come back, and clients that run commands in them and follow their logs.
+//! Pods that crash, get deleted and come back, and clients that run commands in them and follow
+//! their logs.
 
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -18,18 +19,19 @@ use crate::sessions::PROGRAM;
 
 const PODS: &str = "/api/v1/namespaces/default/pods";
 const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/default/deployments";
-/// The long-running Deployment, its repeated output, and its most replicas.
+/// The long-running Deployment, the line that it repeats, and its maximum number of replicas.
 const STEADY: &str = "steady";
 const SAID: &[u8] = b"it stays";
 const COPIES_MAX: u64 = 5;
-/// The workloads that end by themselves, each in another way.
+/// The workloads that exit on their own, each in a different way.
 const CRASHING: [&str; 3] = ["ends", "traps", "grows"];
-/// The longest that a client follows one log, and that a command may take.
+/// The maximum time for which a client follows one log, and that a command may take.
 const FOLLOWED_MAX: Duration = Duration::from_secs(30);
 const COMMAND_MAX: Duration = Duration::from_secs(30);
-/// How long it may take until every copy is ready when nothing fails any more.
+/// How long it may take for every replica to be ready once the faults have stopped.
 const HEALING: Duration = Duration::from_mins(3);
-/// How long a node may keep pods away before that: its pressure lasts five minutes after the cause.
+/// How long a node may reject pods before that. Node pressure lasts for five minutes after its
+/// cause.
 const PRESSURE_MAX: Duration = Duration::from_mins(6);
 
 /// The images of these pods, with the text of each module.
@@ -76,7 +78,7 @@ pub(super) fn manifests() -> Vec<(&'static str, Value)> {
         .collect()
 }
 
-/// Rolls out, scales and deletes, so that pods never come to rest.
+/// Keeps rolling out, scaling and deleting, so that the pods never settle.
 pub(super) async fn change(shared: Arc<Shared>, mut rng: Rng) -> Result<(), String> {
     for round in 0_u64.. {
         shared.rest(Duration::from_secs(rng.u64(3..15))).await;
@@ -126,7 +128,7 @@ pub(super) async fn change(shared: Arc<Shared>, mut rng: Rng) -> Result<(), Stri
     Ok(())
 }
 
-/// A pod that stays and is ready.
+/// Picks a ready pod of the long-running Deployment.
 async fn any(server: &Server, rng: &mut Rng) -> Option<String> {
     let list = server
         .get(&format!("{PODS}?labelSelector=app%3D{STEADY}"))
@@ -142,7 +144,7 @@ async fn any(server: &Server, rng: &mut Rng) -> Option<String> {
     pod["metadata"]["name"].as_str().map(str::to_owned)
 }
 
-/// Runs commands in pods, with kubectl and its files in a folder.
+/// Runs commands in pods with kubectl, which keeps its files in a directory.
 pub(super) async fn command(
     shared: Arc<Shared>,
     mut rng: Rng,
@@ -229,7 +231,7 @@ pub(super) async fn follow(shared: Arc<Shared>, mut rng: Rng) -> Result<(), Stri
     Ok(())
 }
 
-/// Waits until every copy of the long-running Deployment is ready.
+/// Waits until every replica of the long-running Deployment is ready.
 pub(super) async fn heal(shared: &Shared) -> Result<(), String> {
     let began = Instant::now();
     let mut deadline = began + HEALING;

@@ -1,5 +1,5 @@
-//! A client that reads one object without a pause, so that it meets every member in the first
-//! moments after its start.
+//! A client that reads one object continuously, so that it hits every member right after that
+//! member starts.
 
 use std::sync::Arc;
 use std::time::Duration;

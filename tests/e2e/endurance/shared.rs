@@ -11,17 +11,18 @@ use tokio::time::timeout;
 
 use crate::harness::http::{self, Answer};
 
-/// How long a client waits for an answer: less than the server does, so that some answers are lost.
+/// How long a client waits for a response. It is shorter than the server's timeout, so that some
+/// responses are lost.
 const PATIENCE: Duration = Duration::from_secs(10);
 /// The content type of most requests.
 pub(super) const JSON: &str = "application/json";
 
-/// How far a run is.
+/// The phase of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Phase {
-    /// Clients work, and things fail.
+    /// Clients are working, and faults are injected.
     Load,
-    /// Nothing fails any more: every client finds out the outcome of its writes.
+    /// The faults have stopped, and every client determines the outcome of its writes.
     Resolve,
     /// All clients stop.
     End,
@@ -29,12 +30,11 @@ pub(super) enum Phase {
 
 /// The API server of a member.
 pub(super) struct Server {
-    /// `127.…:PORT`.
+    /// The server's address, as `127.…:PORT`.
     pub(super) address: String,
     client: Client,
 }
 
-/// The state that the parts share.
 pub(super) struct Shared {
     pub(super) servers: Vec<Server>,
     began: Instant,
@@ -49,7 +49,7 @@ impl Server {
         Self { address, client }
     }
 
-    /// A request and its whole answer, or why there was none.
+    /// Sends a request, and returns the complete response or the reason why there was none.
     pub(super) async fn ask(
         &self,
         method: &str,
@@ -65,12 +65,11 @@ impl Server {
         })
     }
 
-    /// A GET of a path.
     pub(super) async fn get(&self, path: &str) -> Result<Answer, String> {
         self.ask("GET", path, "", Vec::new()).await
     }
 
-    /// The begin of an answer whose body goes on for long.
+    /// Starts a long-running request, and returns the response with a streaming body.
     pub(super) async fn stream(&self, path: &str) -> Result<::http::Response<Body>, String> {
         let begun = timeout(
             PATIENCE,
@@ -94,7 +93,7 @@ impl Shared {
         }
     }
 
-    /// Any of the members, whether it runs or not.
+    /// Picks a random member, whether or not it is running.
     pub(super) fn server(&self, rng: &mut fastrand::Rng) -> &Server {
         &self.servers[rng.usize(..self.servers.len())]
     }
@@ -103,7 +102,7 @@ impl Shared {
         *self.phase.borrow()
     }
 
-    /// Goes on to a phase. None comes back.
+    /// Advances to a phase. Phases never go backward.
     pub(super) fn enter(&self, phase: Phase) {
         self.phase.send_modify(|now| *now = phase.max(*now));
     }
@@ -127,7 +126,7 @@ impl Shared {
         self.enter(Phase::End);
     }
 
-    /// The first failure.
+    /// Returns the first failure.
     pub(super) fn broken(&self) -> Option<&str> {
         self.broken.get().map(String::as_str)
     }
@@ -153,7 +152,7 @@ impl Shared {
             .clone()
     }
 
-    /// A write was acknowledged: keeps the longest time without one.
+    /// Records an acknowledged write, and tracks the longest gap between two.
     pub(super) fn acknowledge(&self) {
         let now = Instant::now();
         let before = std::mem::replace(
@@ -171,7 +170,7 @@ impl Shared {
     }
 }
 
-/// A time as `MM:SS`.
+/// Formats a duration as `MM:SS`.
 pub(super) fn clock(time: Duration) -> String {
     let seconds = time.as_secs();
     format!("{:02}:{:02}", seconds / 60, seconds % 60)

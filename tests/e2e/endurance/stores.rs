@@ -1,5 +1,5 @@
-//! The first member's memory and its large stores by the minute, so that a short run shows which
-//! one grows.
+//! Reports the first member's memory and the sizes of its large stores once per minute, so that a
+//! short run shows which one grows.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -30,7 +30,8 @@ const FIGURES: [(&str, &str, f64); 8] = [
     ("tasks (count)", "coracle_tasks ", 1.0),
 ];
 
-/// Prints a line a minute until the load ends. The line of a sleeping member lacks the metrics.
+/// Prints one line per minute until the load ends. The metrics are missing while the member is
+/// suspended.
 pub(super) async fn report(shared: Arc<Shared>, process: impl Fn() -> u32) {
     while shared.phase() == Phase::Load {
         let mut text =

@@ -1,5 +1,4 @@
-//! Clients that watch: each goes from member to member, and must be told of every write once, in
-//! order.
+//! Watching clients. Each moves from member to member, and must see every write once and in order.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,35 +13,34 @@ use tokio::time::timeout;
 use super::shared::{Phase, Shared};
 use super::writers::collection;
 
-/// The longest that a watch goes through one member, in seconds.
+/// The maximum time for which a watch stays on one member, in seconds.
 const SECONDS_MAX: u64 = 60;
-/// The writers never rest for long: a watch that is silent for so long goes through a member that
-/// sleeps, or is alone.
+/// The writers never pause for long, so a watch that is silent for this long is on a suspended or
+/// isolated member.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
-/// The window drops changes after five minutes. A client that heard of a revision within this time
-/// must be able to go on behind it.
+/// The watch window drops changes after five minutes. A client that saw a revision within this time
+/// must be able to resume from it.
 const KEPT: Duration = Duration::from_mins(2);
-/// How many of the last revisions are remembered: the acknowledgement of a write may come long
-/// after its event.
+/// How many recent revisions are remembered. A write's acknowledgment may arrive long after its
+/// event.
 const REMEMBERED: usize = 50_000;
-/// How long a watch may take to the last write when nothing fails any more.
+/// How long a watch may take to reach the last write once the faults have stopped.
 const HEALING: Duration = Duration::from_mins(1);
-/// The pause before the next try.
+/// The delay before a retry.
 const AGAIN: Duration = Duration::from_millis(200);
 
-/// One client.
 pub(super) struct Watcher {
     shared: Arc<Shared>,
     rng: Rng,
     /// Revisions that were acknowledged to their writers.
     written: UnboundedReceiver<u64>,
-    /// Where its last list was.
+    /// The revision of the last list.
     begin: u64,
-    /// Everything up to here was told.
+    /// All events up to this revision have been received.
     position: u64,
     heard: Instant,
     told: BTreeSet<u64>,
-    /// Acknowledged revisions that are still to be told.
+    /// Acknowledged revisions whose events have not arrived yet.
     due: BTreeSet<u64>,
     /// The existing objects, according to the events.
     objects: BTreeMap<String, u64>,
@@ -63,8 +61,8 @@ impl Watcher {
         }
     }
 
-    /// Watches until everything up to the revision `last` was told, which is known once the writers
-    /// have ended; returns the objects that are there.
+    /// Watches until all events up to the revision `last` have arrived, which is known once the
+    /// writers have finished. Returns the objects that exist.
     pub(super) async fn run(
         mut self,
         mut last: tokio::sync::watch::Receiver<Option<u64>>,
@@ -91,7 +89,7 @@ impl Watcher {
         Ok(self.objects)
     }
 
-    /// Starts again with a list.
+    /// Starts over with a list.
     async fn list(&mut self) -> Result<(), String> {
         let shared = Arc::clone(&self.shared);
         let answer = shared.server(&mut self.rng).get(&collection()).await;
@@ -119,7 +117,7 @@ impl Watcher {
         Ok(())
     }
 
-    /// Goes on through any member until that ends.
+    /// Continues watching through a random member until the watch ends.
     async fn watch(
         &mut self,
         last: &mut tokio::sync::watch::Receiver<Option<u64>>,
@@ -147,7 +145,7 @@ impl Watcher {
         while shared.phase() < Phase::End {
             let frame = tokio::select! {
                 frame = timeout(SILENCE_MAX, body.frame()) => frame,
-                // The last write may have been told of already.
+                // The event of the last write may already have arrived.
                 _ = last.changed() => return Ok(()),
             };
             let Ok(Some(Ok(frame))) = frame else {
@@ -172,7 +170,7 @@ impl Watcher {
         Ok(())
     }
 
-    /// The member says that it has forgotten the changes after the position.
+    /// Handles a member's report that it no longer has the changes after the current position.
     fn forgotten(&mut self, address: &str) -> Result<(), String> {
         if self.heard.elapsed() < KEPT {
             let position = self.position;
@@ -186,7 +184,7 @@ impl Watcher {
         Ok(())
     }
 
-    /// Takes an event. Whether the watch goes on.
+    /// Processes an event, and returns whether the watch continues.
     fn take(&mut self, event: &Value, address: &str) -> Result<bool, String> {
         let kind = event["type"].as_str().unwrap_or_default();
         let object = &event["object"];

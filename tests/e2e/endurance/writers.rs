@@ -1,8 +1,8 @@
-//! Clients that create, change and delete, and keep account of acknowledged writes.
+//! Clients that create, update and delete objects, and keep track of acknowledged writes.
 //!
-//! Each object belongs to one client, and each write names the revision that it changes. So an
-//! unanswered write is resolved once a later one is acknowledged. At any moment only a few states
-//! of an object are possible.
+//! Each object belongs to one client, and each write names the revision that it changes. A write
+//! without a response is therefore resolved once a later one is acknowledged, and only a few states
+//! of an object are possible at any time.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,24 +15,24 @@ use tokio::sync::mpsc::UnboundedSender;
 use super::shared::{JSON, Phase, Server, Shared};
 use crate::harness::http::Answer;
 
-/// Where the objects are.
+/// The namespace of the objects.
 pub(super) const NAMESPACE: &str = "written";
 /// How many objects a client has.
 const OBJECTS: usize = 40;
-/// The longest usual value in bytes, and the frequency and size of large ones.
+/// The maximum size of a normal value in bytes, and the frequency and size of large ones.
 const LENGTH_MAX: usize = 8 << 10;
 const LARGE: (u32, usize) = (200, 200 << 10);
 /// One in this many writes is a deletion.
 const DELETIONS: u32 = 20;
-/// How long an unanswered creation may stay in flight. A member sleeps 60 s, proposals wait 30 s,
-/// and forwarding adds 10 s.
+/// How long a create without a response may stay in flight. A member can be suspended for 60 s,
+/// proposals wait for 30 s, and forwarding adds 10 s.
 const UNDER_WAY: Duration = Duration::from_mins(2);
-/// How long it may take until writes are acknowledged again when nothing fails any more.
+/// How long it may take for writes to be acknowledged again once the faults have stopped.
 const HEALING: Duration = Duration::from_mins(2);
 /// The content type of an apply. It may create a missing object, so a late one must not follow a
 /// deletion.
 const APPLY: &str = "application/apply-patch+yaml";
-/// The pause before an unanswered question is asked again.
+/// The delay before retrying a request that got no response.
 const AGAIN: Duration = Duration::from_millis(100);
 
 /// The last acknowledged state of an object.
@@ -42,7 +42,7 @@ pub(super) struct Written {
     pub(super) count: u64,
 }
 
-/// A write without an answer.
+/// A write that got no response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Open {
     /// A write that puts this count into the object.
@@ -55,11 +55,10 @@ struct Item {
     name: String,
     written: Option<Written>,
     open: Vec<Open>,
-    /// Until then a creation may come late: deleted, the object would be back.
+    /// Until this time, a delayed create may still arrive, and would bring a deleted object back.
     kept_until: Instant,
 }
 
-/// One client.
 pub(super) struct Writer {
     shared: Arc<Shared>,
     rng: Rng,
@@ -68,7 +67,7 @@ pub(super) struct Writer {
     names: u64,
     count: u64,
     items: Vec<Item>,
-    /// The watchers that have to hear of each acknowledged revision.
+    /// The watchers to notify of each acknowledged revision.
     watchers: Vec<UnboundedSender<u64>>,
 }
 
@@ -77,7 +76,7 @@ pub(super) fn collection() -> String {
     format!("/api/v1/namespaces/{NAMESPACE}/configmaps")
 }
 
-/// An object's state in an answer.
+/// Extracts an object's state from a response.
 pub(super) fn read(object: &Value) -> Option<Written> {
     let number = |value: &Value| value.as_str()?.parse().ok();
     Some(Written {
@@ -114,7 +113,7 @@ impl Writer {
         writer
     }
 
-    /// An object to be, by a name that no other ever has.
+    /// Returns a new item with a name that is never reused.
     fn item(&mut self) -> Item {
         self.names += 1;
         let name = format!("{}-{}", self.name, self.names);
@@ -126,8 +125,8 @@ impl Writer {
         }
     }
 
-    /// Writes until the load ends, then finds out the state of each object, and returns those that
-    /// are there.
+    /// Writes until the load ends. Then determines the state of each object, and returns those that
+    /// exist.
     pub(super) async fn run(
         mut self,
         pause: Duration,
@@ -194,7 +193,7 @@ impl Writer {
         }
     }
 
-    /// Changes an object in one of the ways that there are.
+    /// Changes an object with a randomly chosen kind of write.
     async fn change(
         &mut self,
         server: &Server,
@@ -246,7 +245,7 @@ impl Writer {
         self.rng.alphanumeric().to_string().repeat(length)
     }
 
-    /// Takes the answer to a write, or that there was none.
+    /// Processes the response to a write, or the lack of one.
     fn take(
         &mut self,
         index: usize,
@@ -273,7 +272,7 @@ impl Writer {
                     self.note(index, written);
                 }
             },
-            // An earlier write was done that was not answered: which, the next look says.
+            // An earlier write without a response took effect. The next read shows which one.
             Ok(answer) if matches!(answer.code, 404 | 409) && !item.open.is_empty() => {}
             Ok(answer) if answer.code == 429 => self.shared.count("writes told to come back later"),
             Ok(answer) if answer.code < 500 => {
@@ -293,7 +292,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Reads an object with open writes. Whether there was an answer.
+    /// Reads an object that has unresolved writes. Returns whether there was a response.
     async fn look(&mut self, index: usize) -> Result<bool, String> {
         let shared = Arc::clone(&self.shared);
         let server = shared.server(&mut self.rng);
@@ -335,13 +334,14 @@ impl Writer {
         }
     }
 
-    /// An object is known to be so: every write that named an earlier revision is done or refused.
+    /// Records an object's known state. Every write that named an earlier revision has now either
+    /// succeeded or failed.
     fn note(&mut self, index: usize, written: Written) {
         let item = &mut self.items[index];
         item.written = Some(written);
         item.open.clear();
         for watcher in &self.watchers {
-            // A watcher that has ended needs no revision.
+            // A watcher that has finished no longer needs the revision.
             let _ = watcher.send(written.revision);
         }
     }

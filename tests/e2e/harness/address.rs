@@ -1,16 +1,15 @@
-//! An address for each cluster: the loopback network has 16 million of them, so that no two tests
-//! want the same port.
+//! A separate loopback address for each cluster, so that no two tests compete for a port. The
+//! loopback network has 16 million of them.
 
 use std::net::{Ipv4Addr, TcpListener};
 
-/// The port that tells other tests that an address is taken: below those that systems give away,
-/// and no node port.
+/// The port that marks an address as taken. It is below the ephemeral range and is not a node port.
 const CLAIM: u16 = 29_999;
 /// How many addresses are tried.
 const TRIES: usize = 100;
 
-/// An address of this machine that no other test has, as long as this value lives. All its ports
-/// are free.
+/// A local address that no other test uses for as long as this value lives. All of its ports are
+/// free.
 #[derive(Debug)]
 pub(crate) struct Address {
     pub(crate) ip: Ipv4Addr,
@@ -56,8 +55,8 @@ impl Address {
     }
 }
 
-/// Whether programs can listen at any address of 127.0.0.0/8, as on Linux; elsewhere it is mostly
-/// 127.0.0.1 alone.
+/// Returns whether programs can listen on any address in 127.0.0.0/8, as on Linux. Most other
+/// systems only allow 127.0.0.1.
 pub(crate) fn is_own_possible() -> bool {
     TcpListener::bind((Ipv4Addr::new(127, 1, 1, 1), 0)).is_ok()
 }

@@ -10,13 +10,13 @@ use serde_json::{Value, json};
 
 use super::eventually;
 
-/// Chromium reads commands from descriptor 3 and answers on 4. Its sandbox does not start as root.
+/// Chromium reads commands from descriptor 3 and responds on 4. Its sandbox does not start as root.
 const START: &str = "exec chromium --headless --no-sandbox --disable-gpu --disable-dev-shm-usage --no-proxy-server \
     --disable-background-networking --ignore-certificate-errors --remote-debugging-pipe --user-data-dir=\"$HOME/chromium\" \
     about:blank 3<&0 4>&1 </dev/null >/dev/null 2>&1";
 const ANSWER_WAIT: Duration = Duration::from_mins(2);
 
-/// The browser ends with the value.
+/// A browser that is killed on drop.
 pub(crate) struct Browser {
     process: Child,
     messages: Receiver<Value>,
@@ -59,7 +59,7 @@ impl Browser {
         browser
     }
 
-    /// The result of a command, or its error.
+    /// Sends a command and returns its result or error.
     pub(crate) fn call(&mut self, method: &str, params: Value) -> Value {
         let mut command = json!({"id": 1, "method": method, "params": params});
         if let Some(tab) = &self.tab {
@@ -86,8 +86,8 @@ impl Browser {
         self.call("Page.navigate", json!({ "url": url }));
     }
 
-    /// The value of a script as text, or the description of its exception. The script may use
-    /// `await`.
+    /// Runs a script, which may use `await`. Returns its value as a string, or the description of
+    /// its exception.
     pub(crate) fn run(&mut self, script: &str) -> String {
         let result = &self.call(
             "Runtime.evaluate",
@@ -97,7 +97,7 @@ impl Browser {
         text.map_or_else(|| result["value"].to_string(), str::to_owned)
     }
 
-    /// Waits until the page shows a text.
+    /// Waits until the page shows the given text.
     #[track_caller]
     pub(crate) fn sees(&mut self, words: &str) {
         eventually(&format!("the page shows {words:?}"), || {

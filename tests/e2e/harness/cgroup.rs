@@ -1,4 +1,4 @@
-//! A memory cgroup of a test's own, of version 1 or 2. It takes root.
+//! A memory cgroup (v1 or v2) for a single test. It requires root.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -6,11 +6,12 @@ use std::process::Command;
 
 use super::names::unique;
 
-/// A cgroup, removed with the value. Drop its processes first.
+/// A cgroup that is removed on drop. Drop its processes first.
 pub(crate) struct MemoryCgroup(PathBuf);
 
 impl MemoryCgroup {
-    /// A cgroup with a limit of this many bytes. `None` if this process cannot make one.
+    /// Creates a cgroup with a limit of this many bytes. Returns `None` if this process cannot
+    /// create one.
     pub(crate) fn new(bytes: u64) -> Option<Self> {
         let memberships = fs::read_to_string("/proc/self/cgroup").ok()?;
         let (parent, limit) = match memberships
@@ -21,7 +22,8 @@ impl MemoryCgroup {
                 Path::new("/sys/fs/cgroup/memory").join(own),
                 "memory.limit_in_bytes",
             ),
-            // In version 2, a cgroup with processes cannot give its children a controller.
+            // In cgroup v2, a cgroup that has processes cannot enable a controller for its
+            // children.
             None => ("/sys/fs/cgroup".into(), "memory.max"),
         };
         let cgroup = Self(parent.join(format!("coracle-test-{}", unique())));
@@ -34,8 +36,8 @@ impl MemoryCgroup {
         Some(cgroup)
     }
 
-    /// A command that runs `program` inside, with its environment and the arguments that are added
-    /// later.
+    /// Returns a command that runs `program` in the cgroup, with its environment and any arguments
+    /// that are added later.
     pub(crate) fn around(&self, program: &Command) -> Command {
         let mut command = Command::new("sh");
         command

@@ -1,5 +1,5 @@
-//! A cluster in a process of its own, for tests of the program: its output, its exit, and its
-//! leftovers.
+//! A cluster in its own process, for tests of the binary: its output, its exit, and what it leaves
+//! behind.
 
 use std::fs::{self, File};
 use std::net::Ipv4Addr;
@@ -14,15 +14,15 @@ use super::user::{User, program};
 /// How a cluster is started.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Options<'a> {
-    /// More arguments of `coracle up`.
+    /// Additional arguments for `coracle up`.
     pub(crate) arguments: &'a [&'a str],
-    /// Nothing on the disk.
+    /// Whether to keep the state in memory only.
     pub(crate) memory: bool,
     /// The initial contents of the kubeconfig.
     pub(crate) kubeconfig: Option<&'a str>,
 }
 
-/// A running cluster, stopped with the value. Its user has its files.
+/// A running cluster, which is stopped on drop. Its files belong to its user.
 pub(crate) struct Cluster {
     user: User,
     address: Address,
@@ -39,7 +39,7 @@ impl Deref for Cluster {
 }
 
 impl Cluster {
-    /// A cluster that keeps its state on the disk.
+    /// Starts a cluster that keeps its state on disk.
     #[track_caller]
     pub(crate) fn up() -> Self {
         Self::with(&Options::default())
@@ -57,7 +57,7 @@ impl Cluster {
         cluster
     }
 
-    /// A place for a cluster's or a member's files; its process is started by the test.
+    /// Creates a place for the files of a cluster or member. The test starts the process itself.
     #[track_caller]
     pub(crate) fn elsewhere() -> Self {
         Self {
@@ -68,13 +68,13 @@ impl Cluster {
         }
     }
 
-    /// The same place for a cluster that keeps nothing.
+    /// Makes this an in-memory cluster.
     pub(crate) fn in_memory(mut self) -> Self {
         self.memory = true;
         self
     }
 
-    /// A process of its own that joins the cluster of this one.
+    /// Starts another process that joins this cluster.
     #[track_caller]
     pub(crate) fn joined(&self, token: &str, arguments: &[&str]) -> Self {
         let mut member = Self::elsewhere();
@@ -89,23 +89,23 @@ impl Cluster {
         member
     }
 
-    /// Starts the process (again), at the address that it had last unless the arguments name one,
-    /// and waits until it says that all is up.
+    /// Starts or restarts the process, and waits until it reports that it is up. It keeps its
+    /// previous address unless the arguments name one.
     #[track_caller]
     pub(crate) fn start(&mut self, arguments: &[&str]) {
         let program = program(self.directory());
         self.run_program(program, &[&["up"], arguments].concat());
     }
 
-    /// Starts a program with these arguments and this cluster's files, and waits until it says that
-    /// all is up.
+    /// Starts a program with these arguments and this cluster's files, and waits until it reports
+    /// that it is up.
     #[track_caller]
     pub(crate) fn run_program(&mut self, program: Command, arguments: &[&str]) {
         self.begin(program, arguments);
         self.until_up();
     }
 
-    /// The same without waiting.
+    /// Starts a program without waiting for it.
     #[track_caller]
     pub(crate) fn begin(&mut self, mut command: Command, arguments: &[&str]) {
         assert!(self.process.is_none(), "the cluster runs already");
@@ -135,7 +135,7 @@ impl Cluster {
         self.user.forget();
     }
 
-    /// Waits until the process says that all is up.
+    /// Waits until the process reports that it is up.
     #[track_caller]
     pub(crate) fn until_up(&mut self) {
         eventually("the cluster is up", || {
@@ -163,17 +163,16 @@ impl Cluster {
         self.path("data")
     }
 
-    /// The address that the cluster listens at, and opens node ports at: no other test has it.
+    /// Returns the address of the cluster's API and node ports, which no other test uses.
     pub(crate) fn ip(&self) -> Ipv4Addr {
         self.address.ip
     }
 
-    /// Its process id.
     pub(crate) fn pid(&self) -> u32 {
         self.process.as_ref().expect("the cluster runs").id()
     }
 
-    /// Bytes of the process that are in memory, where the system says so.
+    /// Returns the process's resident memory in bytes, if the OS reports it.
     pub(crate) fn resident_memory(&self) -> Option<u64> {
         let status = fs::read_to_string(format!("/proc/{}/status", self.pid())).ok()?;
         let line = status
@@ -183,14 +182,14 @@ impl Cluster {
         Some(kibibytes << 10)
     }
 
-    /// Sends the process a signal (`INT`, `KILL`) and waits for its end.
+    /// Sends the process a signal such as `INT` or `KILL`, and waits for it to exit.
     #[track_caller]
     pub(crate) fn signal(&mut self, signal: &str) -> ExitStatus {
         self.tell(signal);
         self.ended()
     }
 
-    /// Sends the process a signal that does not end it (`STOP`, `CONT`).
+    /// Sends the process a signal that does not terminate it, such as `STOP` or `CONT`.
     #[track_caller]
     pub(crate) fn tell(&self, signal: &str) {
         let sent = Command::new("kill")
@@ -200,17 +199,17 @@ impl Cluster {
         assert!(sent.expect("there is a program `kill`").success());
     }
 
-    /// Waits for the end of a process that something else has stopped.
+    /// Waits for the process to exit after something else has stopped it.
     #[track_caller]
     pub(crate) fn ended(&mut self) -> ExitStatus {
-        // A process that does not end is still ours to stop.
+        // Keep the process handle, so that we can still kill it if it never exits.
         assert!(self.process.is_some(), "the cluster runs");
         eventually("the process has ended", || {
             self.has_ended().ok_or("it still runs")
         })
     }
 
-    /// How the process ended, once it has; then it can be started again.
+    /// Returns the exit status if the process has exited, after which it can be started again.
     #[track_caller]
     pub(crate) fn has_ended(&mut self) -> Option<ExitStatus> {
         let status = self
@@ -222,7 +221,7 @@ impl Cluster {
         Some(status)
     }
 
-    /// Ends the process, if it runs.
+    /// Kills the process if it is running.
     pub(crate) fn kill(&mut self) {
         if let Some(mut child) = self.process.take() {
             let _ = child.kill();

@@ -8,9 +8,9 @@ use super::kubectl::{Ran, finish};
 use super::names::unique;
 use super::turns::lock;
 
-/// The image of the tests: busybox with its applets. Nothing can be pulled.
+/// The tests' image: busybox with its applets. It is built locally, because nothing can be pulled.
 pub(crate) const IMAGE: &str = "coracle.test/busybox:1";
-/// Where Debian and others put a busybox that needs no library.
+/// Where Debian and others install a statically linked busybox.
 const BUSYBOX: [&str; 3] = ["/bin/busybox", "/usr/bin/busybox", "/usr/local/bin/busybox"];
 /// The applets that tests use.
 const APPLETS: [&str; 16] = [
@@ -18,10 +18,10 @@ const APPLETS: [&str; 16] = [
     "nslookup", "ps", "touch", "mkdir", "test",
 ];
 
-/// The Engine, for the nodes of one test; their leftovers are removed with it.
+/// An Engine for the nodes of one test. Their leftovers are removed on drop.
 #[derive(Debug)]
 pub(crate) struct Docker {
-    /// The name that the test's node has to have.
+    /// The name that the test's node must use.
     pub(crate) node: String,
     host: String,
 }
@@ -30,13 +30,13 @@ pub(crate) struct Docker {
 pub(super) const HOST: &str = "unix:///var/run/docker.sock";
 
 impl Docker {
-    /// The machine's Engine with the image of the tests, for a node of this test alone.
+    /// Returns the machine's Engine with the tests' image, for a node that only this test uses.
     #[track_caller]
     pub(crate) fn new() -> Self {
         Self::at(HOST)
     }
 
-    /// An Engine for a node of this test alone.
+    /// Returns an Engine for a node that only this test uses.
     #[track_caller]
     pub(crate) fn at(host: &str) -> Self {
         let docker = Self {
@@ -47,27 +47,25 @@ impl Docker {
         docker
     }
 
-    /// The same Engine for another node.
+    /// Returns the same Engine for another node.
     #[track_caller]
     pub(crate) fn beside(&self) -> Self {
         Self::at(&self.host)
     }
 
-    /// The Engine's socket.
     pub(crate) fn socket(&self) -> &str {
         self.host.trim_start_matches("unix://")
     }
 
-    /// Makes an image of the tests' file system with a program of this workspace, which it runs.
+    /// Builds an image from the tests' file system that runs a program of this workspace.
     #[track_caller]
     pub(crate) fn tool(&self, name: &str, program: &str) {
-        // The program may have changed since it was built last.
+        // The program may have changed since the image was last built.
         self.run(&["image", "rm", "-f", name]);
         import(&self.host, name, "exit 0", Some(Path::new(program)));
     }
 
-    /// Makes an image of a program of this machine, with the libraries that it needs, and a
-    /// variable.
+    /// Builds an image with a program from this machine, its libraries and an environment variable.
     #[track_caller]
     pub(crate) fn program(&self, name: &str, program: &str, variable: &str) {
         let folder = tempfile::tempdir().expect("there is room for a temporary directory");
@@ -83,7 +81,7 @@ impl Docker {
             .output()
             .expect("there is a program `ldd`");
         let needed = String::from_utf8_lossy(&needed.stdout).into_owned();
-        // Where each is: a program finds it by the same path in the container.
+        // Keep each library's path, because the program looks for it there in the container too.
         for library in needed
             .split_whitespace()
             .filter(|word| word.starts_with('/'))
@@ -99,19 +97,19 @@ impl Docker {
         );
     }
 
-    /// Makes an image of the tests' file system that runs a script, unless there is one of this
-    /// name.
+    /// Builds an image from the tests' file system that runs a script, unless one with this name
+    /// exists.
     #[track_caller]
     pub(crate) fn image(&self, name: &str, script: &str) {
-        // Another test may want the same one now.
+        // Another test may be building the same image right now.
         let _one = lock("images");
         if self.run(&["image", "inspect", name]).code != Some(0) {
             import(&self.host, name, script, None);
         }
     }
 
-    /// Makes an image of the machine's PostgreSQL, as Debian lays it out, unless there is one of
-    /// this name. Its data is in `/data`.
+    /// Builds an image with the machine's PostgreSQL in Debian's layout, unless one with this name
+    /// exists. Its data is in `/data`.
     #[track_caller]
     pub(crate) fn postgresql(&self, name: &str) {
         if self.run(&["image", "inspect", name]).code == Some(0) {
@@ -149,8 +147,8 @@ impl Docker {
         finish(command)
     }
 
-    /// The ids of the node's containers, sandboxes among them, of which each has this label, too
-    /// (`coracle.dev/...=...`, or none).
+    /// Returns the IDs of the node's containers, including sandboxes, optionally filtered by a
+    /// label (`coracle.dev/...=...`).
     #[track_caller]
     pub(crate) fn containers(&self, label: &str) -> Vec<String> {
         let node = format!("label=coracle.dev/node={}", self.node);
@@ -166,7 +164,7 @@ impl Docker {
             .collect()
     }
 
-    /// Everything that the Engine has of the node.
+    /// Lists all of the node's resources in the Engine.
     #[track_caller]
     pub(crate) fn leftovers(&self) -> Vec<String> {
         let node = format!("label=coracle.dev/node={}", self.node);
@@ -188,7 +186,7 @@ impl Docker {
         let heard = tempfile::NamedTempFile::new().expect("there is room for a temporary file");
         let node = format!("label=coracle.dev/node={}", self.node);
         let event = format!("event={kind}");
-        // From now on, though the client has yet to start.
+        // Ask for events since now, because the client takes a moment to start.
         let now = SystemTime::now()
             .duration_since(UNIX_EPOCH)
             .expect("it is later than 1970");
@@ -217,7 +215,7 @@ impl Docker {
         Events { listener, heard }
     }
 
-    /// A field of `docker inspect`, by a Go template.
+    /// Returns a field of `docker inspect`, selected by a Go template.
     #[track_caller]
     pub(crate) fn inspect(&self, container: &str, template: &str) -> String {
         self.run(&["inspect", "--format", template, container])
@@ -228,7 +226,7 @@ impl Docker {
 }
 
 impl Docker {
-    /// Removes everything that the Engine has of the node.
+    /// Removes all of the node's resources from the Engine.
     pub(crate) fn clear(&self) {
         let node = format!("label=coracle.dev/node={}", self.node);
         for (list, remove) in [
@@ -256,12 +254,12 @@ impl Drop for Docker {
     }
 }
 
-/// The machine's busybox, where it needs no library.
+/// Returns the path of the machine's busybox, if it is statically linked.
 pub(super) fn busybox() -> Option<&'static str> {
     BUSYBOX.into_iter().find(|path| Path::new(path).exists())
 }
 
-/// Makes the image: a folder with the program and its names, taken in as a file system.
+/// Builds the image by importing a directory with busybox and its applet links.
 #[track_caller]
 fn import(engine: &str, name: &str, script: &str, program: Option<&Path>) {
     let folder = tempfile::tempdir().expect("there is room for a temporary directory");
@@ -288,7 +286,7 @@ fn import(engine: &str, name: &str, script: &str, program: Option<&Path>) {
     );
 }
 
-/// Has a folder taken in as the file system of an image.
+/// Imports a directory as the file system of an image.
 #[track_caller]
 fn pack(engine: &str, folder: &Path, name: &str, changes: &[&str]) {
     let mut tar = Command::new("tar")
@@ -314,8 +312,8 @@ fn pack(engine: &str, folder: &Path, name: &str, changes: &[&str]) {
     );
 }
 
-/// Adds a program with its libraries to a file system, away from where busybox would find them: it
-/// is linked with others.
+/// Adds a program and its libraries to a file system. They go where busybox does not find them,
+/// because it is linked against different ones.
 #[track_caller]
 fn add(root: &Path, program: &Path) {
     use std::os::unix::fs::PermissionsExt as _;
@@ -341,7 +339,7 @@ fn add(root: &Path, program: &Path) {
     std::fs::set_permissions(&starter, std::fs::Permissions::from_mode(0o755)).expect("it may run");
 }
 
-/// The libraries that a program is loaded with, its loader among them.
+/// Returns the shared libraries of a program, including its loader.
 #[track_caller]
 fn libraries(program: &Path) -> Vec<String> {
     let mut command = Command::new("ldd");
@@ -363,7 +361,7 @@ pub(crate) struct Events {
 }
 
 impl Events {
-    /// The containers that it happened to until now, by name.
+    /// Returns the names of the containers that have had the event so far.
     pub(crate) fn so_far(&self) -> Vec<String> {
         std::fs::read_to_string(self.heard.path())
             .expect("the file is there")

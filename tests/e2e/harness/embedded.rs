@@ -1,5 +1,5 @@
-//! A cluster in the tests' own process, with a socket for kubectl. It is for tests that ask the
-//! API, and do nothing to the program around it.
+//! A cluster in the tests' own process, with a socket for kubectl. It suits tests that only use the
+//! API, and do not test the binary around it.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::ops::Deref;
@@ -16,10 +16,10 @@ use super::names::unique;
 use super::panics;
 use super::user::User;
 
-/// How long threads of a cluster that has stopped may go on.
+/// How long a stopped cluster's threads may keep running.
 const END_WAIT: Duration = Duration::from_secs(1);
 
-/// A running cluster in memory, stopped with the value. Its user has its files.
+/// A running in-memory cluster, which is stopped on drop. Its files belong to its user.
 pub(crate) struct Embedded {
     user: User,
     address: Address,
@@ -36,19 +36,20 @@ impl Deref for Embedded {
 }
 
 impl Embedded {
-    /// One node that runs WebAssembly, with the images of the binary.
+    /// Starts a cluster with one WebAssembly node and the binary's built-in images.
     #[track_caller]
     pub(crate) fn up() -> Self {
         Self::with(|builder, _| builder)
     }
 
-    /// No node: an API server and its controllers.
+    /// Starts only an API server and its controllers, without a node.
     #[track_caller]
     pub(crate) fn without_nodes() -> Self {
         Self::with(|builder, _| builder.nodes(0))
     }
 
-    /// The same, set up further: `set` is told the address that is the cluster's alone.
+    /// Starts a cluster with custom options. `set` receives the address that is reserved for the
+    /// cluster.
     #[track_caller]
     pub(crate) fn with(set: impl FnOnce(ClusterBuilder, Ipv4Addr) -> ClusterBuilder) -> Self {
         let user = User::new();
@@ -75,12 +76,11 @@ impl Embedded {
         }
     }
 
-    /// The address that the cluster listens at, and opens node ports at: no other test has it.
+    /// Returns the address of the cluster's API and node ports, which no other test uses.
     pub(crate) fn ip(&self) -> Ipv4Addr {
         self.address.ip
     }
 
-    /// The cluster itself.
     pub(crate) fn cluster(&self) -> &coracle::Cluster {
         let (cluster, _) = self
             .running
@@ -99,7 +99,7 @@ impl Drop for Embedded {
     }
 }
 
-/// As `coracle up` writes it.
+/// Returns a kubeconfig like the one that `coracle up` writes.
 fn kubeconfig(cluster: &coracle::Cluster) -> String {
     let server = format!("https://{}", cluster.address().expect("it listens"));
     let authority = STANDARD.encode(cluster.ca_certificate());

@@ -7,8 +7,7 @@ use super::docker::HOST;
 use super::eventually;
 use super::kubectl::finish;
 
-/// A Docker Engine of the test's own, apart from the machine's in all it has; it ends with the
-/// value.
+/// A private Docker Engine that shares nothing with the machine's. It is stopped on drop.
 pub(crate) struct Engine {
     folder: tempfile::TempDir,
     namespace: Option<String>,
@@ -16,7 +15,8 @@ pub(crate) struct Engine {
 }
 
 impl Engine {
-    /// In a network namespace, or in one of its own, where only it reaches its containers.
+    /// Starts an Engine in the given network namespace, or else in a new one where only the Engine
+    /// can reach its containers.
     #[track_caller]
     pub(crate) fn new(namespace: Option<&str>) -> Self {
         let folder = tempfile::tempdir().expect("there is room for a temporary directory");
@@ -34,7 +34,7 @@ impl Engine {
         self.folder.path().join(name).to_string_lossy().into_owned()
     }
 
-    /// Its address, as `docker -H` takes it.
+    /// Returns the Engine's address, in the form that `docker -H` takes.
     pub(crate) fn host(&self) -> String {
         format!("unix://{}", self.path("docker.sock"))
     }
@@ -43,7 +43,7 @@ impl Engine {
         finish(command("docker", &["-H", &self.host(), "version"])).code == Some(0)
     }
 
-    /// Starts it (again), and waits until it answers.
+    /// Starts or restarts the Engine, and waits until it responds.
     #[track_caller]
     pub(crate) fn start(&mut self) {
         let driver = finish(command(
@@ -52,10 +52,10 @@ impl Engine {
         ))
         .ok();
         let mut dockerd = match &self.namespace {
-            // Not `ip netns exec`: that hides the control groups.
+            // Avoid `ip netns exec`, which hides the cgroups.
             Some(name) => command("nsenter", &[&format!("--net=/run/netns/{name}"), "dockerd"]),
-            // Not this machine's: an Engine without a bridge of its own removes the one that it
-            // finds.
+            // Stay out of the machine's network namespace, because an Engine without its own bridge
+            // removes the one that it finds.
             None => command("unshare", &["--net", "dockerd"]),
         };
         for (option, value) in [
@@ -89,7 +89,7 @@ impl Engine {
         });
     }
 
-    /// Ends it with this signal and waits until it has ended: `TERM` ends its containers, too,
+    /// Sends the Engine a signal and waits for it to exit. `TERM` also stops its containers, while
     /// `KILL` leaves them running.
     #[track_caller]
     pub(crate) fn stop(&mut self, signal: &str) {
@@ -108,8 +108,8 @@ impl Engine {
         self.end_containerd();
     }
 
-    /// A killed Engine leaves its containerd, or the file that says that it is there, which the
-    /// next would wait for.
+    /// Cleans up after a killed Engine, which leaves behind its containerd or that process's PID
+    /// file. The next Engine would wait for it.
     fn end_containerd(&self) {
         let file = self.path("exec/containerd/containerd.pid");
         if let Ok(pid) = std::fs::read_to_string(&file) {

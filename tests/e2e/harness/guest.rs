@@ -1,20 +1,20 @@
-//! Guests written as text: a few steps of a command, turned into a core WebAssembly module.
+//! Builds simple guests from a list of steps, as core WebAssembly modules in text format.
 //!
-//! Files are looked for by their name in every preopened directory, because a module does not
-//! choose their numbers.
+//! Files are looked up by name in every preopened directory, because a module does not control
+//! their descriptor numbers.
 
 use std::fmt::Write as _;
 use std::process::Command;
 use std::sync::OnceLock;
 
-/// A program that uses sockets as its arguments say
-/// (`crates/runtime-wasm/tests/programs/sockets.rs`), built once in each process that runs tests.
+/// Returns a program that uses sockets as its arguments specify
+/// (`crates/runtime-wasm/tests/programs/sockets.rs`). It is built once per test process.
 pub(crate) fn sockets_program() -> &'static [u8] {
     static PROGRAM: OnceLock<Vec<u8>> = OnceLock::new();
     PROGRAM.get_or_init(|| compile("../crates/runtime-wasm/tests/programs/sockets.rs"))
 }
 
-/// The server of [`super::Notes`], built once in each process that runs tests.
+/// Returns the server for [`super::Notes`]. It is built once per test process.
 pub(super) fn notes_program() -> &'static [u8] {
     static PROGRAM: OnceLock<Vec<u8>> = OnceLock::new();
     PROGRAM.get_or_init(|| compile("guests/programs/notes.rs"))
@@ -76,8 +76,8 @@ pub(crate) fn test_guest(name: &str) -> Vec<u8> {
     std::fs::read(format!("{target}/wasm32-wasip2/release/{name}.wasm")).expect("it is built")
 }
 
-/// The service of `crates/runtime-wasm/tests/programs/wasi3`, in the folder where that crate's
-/// tests build it.
+/// Returns the service in `crates/runtime-wasm/tests/programs/wasi3`, built in the directory where
+/// that crate's tests build it.
 pub(crate) fn wasi3_service() -> Vec<u8> {
     let manifest = concat!(
         env!("CARGO_MANIFEST_DIR"),
@@ -107,7 +107,7 @@ pub(crate) fn wasi3_service() -> Vec<u8> {
     .expect("it is there")
 }
 
-/// A command, step by step.
+/// A builder for a command, step by step.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Guest {
     data: String,
@@ -115,7 +115,7 @@ pub(crate) struct Guest {
     steps: String,
 }
 
-/// Where texts lie in the guest's memory.
+/// The offset of the strings in the guest's memory.
 const DATA: usize = 1024;
 
 impl Guest {
@@ -123,14 +123,14 @@ impl Guest {
         Self::default()
     }
 
-    /// Prints a text on standard output.
+    /// Prints a string to stdout.
     pub(crate) fn print(mut self, text: &str) -> Self {
         let at = self.text(text);
         let _ = writeln!(self.steps, "(call $print {at})");
         self
     }
 
-    /// Prints its environment, a variable a line.
+    /// Prints the environment, one variable per line.
     pub(crate) fn environment(mut self) -> Self {
         self.steps.push_str("(call $environment)\n");
         self
@@ -151,7 +151,7 @@ impl Guest {
         self
     }
 
-    /// Ends with this code when the file is there.
+    /// Exits with this code if the file exists.
     pub(crate) fn exit_if_there(mut self, file: &str, code: u32) -> Self {
         let at = self.text(file);
         let open = format!("(call $open {at} (i32.const 0) (i64.const 2))");
@@ -162,7 +162,7 @@ impl Guest {
         self
     }
 
-    /// Takes a mebibyte of memory, again and again, and says so each time.
+    /// Keeps allocating memory in steps of 1 MiB, and prints a line each time.
     pub(crate) fn grow_for_ever(mut self) -> Self {
         let at = self.text("one more\n");
         let grow = "(drop (memory.grow (i32.const 16)))";
@@ -173,7 +173,7 @@ impl Guest {
         self
     }
 
-    /// Takes this many mebibytes of memory at once and writes to every page of them.
+    /// Allocates this many MiB at once and writes to every page.
     pub(crate) fn grow_and_touch(mut self, mebibytes: u32) -> Self {
         let _ = writeln!(
             self.steps,
@@ -183,7 +183,6 @@ impl Guest {
         self
     }
 
-    /// Waits.
     pub(crate) fn sleep(mut self, milliseconds: u64) -> Self {
         let _ = writeln!(
             self.steps,
@@ -193,19 +192,18 @@ impl Guest {
         self
     }
 
-    /// Ends.
     pub(crate) fn exit(mut self, code: u32) -> Self {
         let _ = writeln!(self.steps, "(call $exit (i32.const {code}))");
         self
     }
 
-    /// The steps so far, over and over.
+    /// Repeats the steps so far forever.
     pub(crate) fn for_ever(mut self) -> Self {
         self.steps = format!("(loop $over\n{}(br $over))\n", self.steps);
         self
     }
 
-    /// The module's text.
+    /// Returns the module in text format.
     pub(crate) fn wat(&self) -> String {
         format!(
             "(module\n{HOST}{}(func (export \"_start\")\n{}))\n",
@@ -225,8 +223,8 @@ impl Guest {
 }
 
 /// The helper functions of the steps. Memory has an iovec at 0, results at 16 and 20, a
-/// subscription at 64 and its event at 128. Texts begin at 1024, pointers to variables at 8192, and
-/// a 32 KiB buffer at 16384.
+/// subscription at 64 and its event at 128. Strings start at 1024, pointers to variables at 8192,
+/// and a 32 KiB buffer at 16384.
 const HOST: &str = r#"
 (import "wasi_snapshot_preview1" "fd_write" (func $fd_write (param i32 i32 i32 i32) (result i32)))
 (import "wasi_snapshot_preview1" "fd_read" (func $fd_read (param i32 i32 i32 i32) (result i32)))

@@ -1,12 +1,12 @@
-//! Several hosts on this one: network namespaces with an address each, wired to a hub. Cables can
-//! be pulled, packets lost, and hosts moved.
+//! Simulated hosts: network namespaces with one address each, connected to a hub. Tests can unplug
+//! cables, drop packets and move hosts.
 
 use std::ffi::OsStr;
 use std::process::{Child, Command, Stdio};
 
 use super::{Cluster, Ran, finish, unique};
 
-/// The hosts; they are gone with the value.
+/// The hosts, which are removed on drop.
 pub(crate) struct Hosts {
     hub: String,
     names: Vec<String>,
@@ -63,7 +63,7 @@ impl Hosts {
     /// The address of the hub between the hosts.
     pub(crate) const HUB: &str = "10.77.0.254";
 
-    /// A web server with an empty page on the hub; it ends with the value.
+    /// Starts a web server with an empty page on the hub. It is stopped on drop.
     #[track_caller]
     pub(crate) fn serve_on_hub(&self, port: u16) -> Server {
         let folder = tempfile::tempdir().expect("there is room for a temporary directory");
@@ -82,7 +82,7 @@ impl Hosts {
         }
     }
 
-    /// Gives the hub one more address, which no route leads to yet.
+    /// Adds an address to the hub that no route leads to yet.
     #[track_caller]
     pub(crate) fn give_hub(&self, address: &str) {
         ip(&[
@@ -96,23 +96,23 @@ impl Hosts {
         ]);
     }
 
-    /// The address that a host has at first.
+    /// Returns a host's initial address.
     pub(crate) fn address(host: usize) -> String {
         format!("10.77.0.{}", host + 1)
     }
 
-    /// A program on a host.
+    /// Returns a command that runs a program on a host.
     pub(crate) fn on(&self, host: usize, program: &Command) -> Command {
         within(&self.names[host], program)
     }
 
-    /// Runs kubectl or another command with a cluster's kubeconfig, on the hub, from where every
-    /// host is reached.
+    /// Runs kubectl or another command with a cluster's kubeconfig on the hub, which can reach
+    /// every host.
     pub(crate) fn run(&self, cluster: &Cluster, command: &[&str]) -> Ran {
         finish(within(&self.hub, &tool(cluster, command)))
     }
 
-    /// The same on a host.
+    /// Like `run`, but on a host.
     pub(crate) fn run_on(&self, host: usize, cluster: &Cluster, command: &[&str]) -> Ran {
         finish(within(&self.names[host], &tool(cluster, command)))
     }
@@ -142,7 +142,7 @@ impl Hosts {
         ]);
     }
 
-    /// Gives a host another address, and takes its own away.
+    /// Replaces a host's address with another.
     #[track_caller]
     pub(crate) fn move_to(&self, host: usize, address: &str) {
         let name = &self.names[host];
@@ -158,7 +158,7 @@ impl Hosts {
         ]);
     }
 
-    /// Lets a host lose a share of the packets that come to it.
+    /// Makes a host drop a share of its incoming packets.
     #[track_caller]
     pub(crate) fn lose(&self, host: usize, probability: &str) {
         let mut rule = Command::new("iptables");
@@ -178,16 +178,16 @@ impl Hosts {
         finish(within(&self.names[host], &rule)).ok();
     }
 
-    /// Lets a host accept no connections, as a laptop's firewall does. `nft flush ruleset` opens it
-    /// again.
+    /// Makes a host reject incoming connections, like a laptop's firewall. `nft flush ruleset`
+    /// undoes this.
     #[track_caller]
     pub(crate) fn close_firewall(&self, host: usize) {
         let rules = "table ip firewall { chain input { type filter hook input priority 0; iifname eth0 ct state new drop; }; }";
         self.exec(host, &["nft", rules]).ok();
     }
 
-    /// Moves a host into a private network behind the hub, which hides it by NAT. `forwarded` is a
-    /// port of the hub that leads to its API.
+    /// Moves a host into a private network behind the hub's NAT. `forwarded` is a port on the hub
+    /// that is forwarded to the host's API.
     #[track_caller]
     pub(crate) fn put_behind_nat(&self, host: usize, forwarded: Option<u16>) {
         let own = format!("192.168.{host}.2");
@@ -231,8 +231,8 @@ impl Hosts {
         ]);
     }
 
-    /// Runs a step with this thread in a host's network. Its sockets and its child processes are
-    /// there.
+    /// Runs a step with this thread in a host's network namespace, which its sockets and child
+    /// processes inherit.
     pub(crate) fn inside<T>(&self, host: usize, step: impl FnOnce() -> T) -> T {
         let open = |path: &str| std::fs::File::open(path).expect("the namespace exists");
         let enter = |file| {
@@ -246,7 +246,7 @@ impl Hosts {
         result
     }
 
-    /// Lets a host hear nothing from another one, which still hears it.
+    /// Drops the packets from one host to another, in that direction only.
     #[track_caller]
     pub(crate) fn deafen(&self, host: usize, to: usize) {
         let mut rule = Command::new("iptables");
@@ -279,7 +279,7 @@ impl Drop for Hosts {
     }
 }
 
-/// kubectl, or the program under test for any other command.
+/// Returns kubectl, or the binary under test for any other command.
 fn tool(cluster: &Cluster, command: &[&str]) -> Command {
     if let ["kubectl", arguments @ ..] = command {
         return cluster.kubectl_command(arguments);
@@ -287,7 +287,7 @@ fn tool(cluster: &Cluster, command: &[&str]) -> Command {
     cluster.coracle_command(command)
 }
 
-/// A command in a namespace.
+/// Wraps a command to run in a network namespace.
 fn within(namespace: &str, command: &Command) -> Command {
     let mut inside = Command::new("ip");
     inside

@@ -1,4 +1,4 @@
-//! Requests as any HTTP client would send them, for details that kubectl cannot send or hides.
+//! Plain HTTP requests, for details that kubectl cannot send or does not show.
 
 use std::fmt;
 use std::path::Path;
@@ -35,7 +35,7 @@ impl fmt::Debug for Answer {
 }
 
 impl Answer {
-    /// The answer to a request that must succeed.
+    /// Asserts that the request succeeded, and returns the response.
     #[track_caller]
     pub(crate) fn ok(self) -> Self {
         assert!(
@@ -52,7 +52,7 @@ impl Answer {
             .unwrap_or_else(|error| panic!("no JSON: {error}: {self:?}"))
     }
 
-    /// A failure's code, reason and message, a line.
+    /// Returns a failure's code, reason and message on one line.
     #[track_caller]
     pub(crate) fn status(&self) -> String {
         let status = self.json();
@@ -66,14 +66,14 @@ impl Answer {
     }
 }
 
-/// A client of the cluster that a kubeconfig names, with its token or, for some tests, with another
-/// or none. It lives on the runtime that makes it.
+/// Creates a client for a kubeconfig's cluster, with the kubeconfig's token, another one or none.
+/// The client is tied to the runtime that creates it.
 async fn connect(kubeconfig: &Path, token: Token<'_>) -> Client {
     Client::try_from(config(kubeconfig, token).await).expect("a client is made")
 }
 
-/// The administrator's client that sends each request once. By default kube repeats a write after
-/// 504, and may then meet its own first try.
+/// Creates an admin client that never retries. By default, kube retries a write after a 504, and
+/// may then conflict with its own first attempt.
 pub(crate) async fn connect_without_retries(kubeconfig: &Path) -> Client {
     let mut config = config(kubeconfig, Token::Admin).await;
     config.default_retry = false;
@@ -97,7 +97,7 @@ async fn config(kubeconfig: &Path, token: Token<'_>) -> Config {
     config
 }
 
-/// A request; its answer's body may still be on its way.
+/// Sends a request and returns the response without waiting for its body.
 pub(crate) async fn begin(
     client: &Client,
     method: &str,
@@ -118,7 +118,7 @@ pub(crate) async fn begin(
         .map_err(|error| format!("{error:?}"))
 }
 
-/// A request and its whole answer, or why there was none.
+/// Sends a request, and returns the complete response or the reason why there was none.
 pub(crate) async fn ask(
     client: &Client,
     method: &str,
@@ -140,7 +140,7 @@ pub(crate) async fn ask(
 }
 
 impl Http {
-    /// As the kubeconfig says, with its token or, for some tests, with another or none.
+    /// Creates a client from a kubeconfig, with the kubeconfig's token, another one or none.
     pub(crate) fn new(kubeconfig: &Path, token: Token<'_>) -> Self {
         Self::of(connect(kubeconfig, token))
     }
@@ -158,7 +158,7 @@ impl Http {
         Self { client, runtime }
     }
 
-    /// A request and its whole answer, or why there was none.
+    /// Sends a request, and returns the complete response or the reason why there was none.
     pub(crate) fn send(
         &self,
         method: &str,
@@ -170,7 +170,7 @@ impl Http {
             .block_on(ask(&self.client, method, path, kind, body))
     }
 
-    /// A body of JSON.
+    /// Sends a request with a JSON body.
     #[track_caller]
     pub(crate) fn json(&self, method: &str, path: &str, body: &Value) -> Answer {
         self.send(
@@ -215,7 +215,6 @@ impl Http {
         })
     }
 
-    /// A GET of a path.
     #[track_caller]
     pub(crate) fn get(&self, path: &str) -> Answer {
         self.send("GET", path, "", Vec::new())
@@ -231,7 +230,7 @@ pub(crate) enum Token<'a> {
     Other(&'a str),
 }
 
-/// The body of a page that a Service shows on this machine, without TLS.
+/// Fetches a page from a Service on this machine, over plain HTTP.
 pub(crate) fn http_get(address: &str, path: &str) -> Result<String, String> {
     use std::io::{Read as _, Write as _};
     let ask = || {

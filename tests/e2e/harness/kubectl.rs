@@ -1,18 +1,18 @@
-//! Running kubectl, with a limit on how long it may take.
+//! Runs kubectl with a timeout.
 
 use std::fmt;
 use std::io::Write as _;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// No command of the tests takes longer unless it hangs.
+/// The timeout of a command. Only one that hangs takes this long.
 const LIMIT: Duration = Duration::from_secs(90);
 
 /// The result of a command.
 #[derive(Clone)]
 pub(crate) struct Ran {
     pub(crate) command: String,
-    /// `None`: it was killed.
+    /// The exit code, or `None` if the command was killed.
     pub(crate) code: Option<i32>,
     pub(crate) stdout: String,
     pub(crate) stderr: String,
@@ -31,14 +31,14 @@ impl fmt::Debug for Ran {
 }
 
 impl Ran {
-    /// The output of a command that must succeed.
+    /// Asserts that the command succeeded, and returns its stdout.
     #[track_caller]
     pub(crate) fn ok(self) -> String {
         assert_eq!(self.code, Some(0), "a command failed: {self:?}");
         self.stdout
     }
 
-    /// The error output of a command that must fail.
+    /// Asserts that the command failed, and returns its stderr.
     #[track_caller]
     pub(crate) fn fails(self) -> String {
         assert_ne!(self.code, Some(0), "a command succeeded: {self:?}");
@@ -47,12 +47,12 @@ impl Ran {
     }
 }
 
-/// Runs a command without input to its end.
+/// Runs a command to completion without input.
 pub(crate) fn finish(command: Command) -> Ran {
     run(command, None)
 }
 
-/// Runs a command to its end, or to the limit.
+/// Runs a command until it exits or times out.
 pub(crate) fn run(mut command: Command, input: Option<&str>) -> Ran {
     let program = command.get_program().to_string_lossy().into_owned();
     let arguments = command
@@ -73,7 +73,7 @@ pub(crate) fn run(mut command: Command, input: Option<&str>) -> Ran {
         .spawn()
         .expect("the program starts");
     if let (Some(input), Some(mut stdin)) = (input, child.stdin.take()) {
-        // A command that does not read its input to the end reports its own error.
+        // Ignore errors, because a command that stops reading early reports its own.
         let _ = stdin.write_all(input.as_bytes());
     }
     let stdout = reader(child.stdout.take().expect("it is piped"));

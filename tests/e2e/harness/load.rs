@@ -1,4 +1,4 @@
-//! Load: clients that ask again and again, one request after the other, and record their failures.
+//! A load generator. Each client sends one request after another and records its failures.
 
 use std::collections::BTreeMap;
 use std::io::{Read as _, Write as _};
@@ -7,18 +7,18 @@ use std::sync::{Arc, OnceLock, mpsc};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-/// A request that takes longer has failed.
+/// The timeout after which a request counts as failed.
 const PATIENCE: Duration = Duration::from_secs(30);
-/// How many more requests a client makes when it is told to end: the expected answer may still be
-/// on its way.
+/// How many more requests a client may send after it is told to stop, because the expected response
+/// may not have arrived yet.
 const MORE_MAX: u32 = 1000;
-/// A client's pause after a failure, so that a refusal does not become a thousand.
+/// The pause after a failure, so that one outage does not cause thousands of failures.
 const PAUSE: Duration = Duration::from_millis(10);
 
 /// How a client treats its connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Connections {
-    /// Each request has one of its own.
+    /// The client opens a new connection for each request.
     OneARequest,
     /// The client keeps the connection, and counts an unannounced close as a failure.
     KeptAlive,
@@ -27,34 +27,34 @@ pub(crate) enum Connections {
     MadeAnew,
 }
 
-/// One client.
 #[derive(Clone, Debug)]
 pub(crate) struct Client {
-    /// `ADDRESS:PORT`.
+    /// The server's `ADDRESS:PORT`.
     pub(crate) address: String,
     pub(crate) path: &'static str,
     pub(crate) connections: Connections,
 }
 
-/// Clients at work.
+/// A set of running clients.
 pub(crate) struct Load {
-    /// The text that each client's last answer must contain.
+    /// The text that each client's last response must contain.
     end: Arc<OnceLock<String>>,
     clients: Vec<JoinHandle<Answers>>,
 }
 
-/// The answers that one client got.
+/// The responses that one client received.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Answers {
     pub(crate) first: String,
     pub(crate) last: String,
     pub(crate) count: u64,
-    /// Requests without an answer of code 200: when, since the client began, and the actual result.
+    /// The requests that did not get a 200, each with the time since the client started and the
+    /// actual result.
     pub(crate) failures: Vec<String>,
 }
 
 impl Load {
-    /// Lets clients ask, once each of them has had an answer.
+    /// Starts the clients, and returns once each has received a response.
     #[track_caller]
     pub(crate) fn begin(clients: impl IntoIterator<Item = Client>) -> Self {
         let end = Arc::<OnceLock<String>>::default();
@@ -75,7 +75,7 @@ impl Load {
         Self { end, clients }
     }
 
-    /// Ends it: each client asks on until an answer has this text in it.
+    /// Stops the load. Each client continues until a response contains this text.
     #[track_caller]
     pub(crate) fn end(self, text: &str) -> Vec<Answers> {
         let _ = self.end.set(text.to_owned());
@@ -121,7 +121,7 @@ impl Client {
         }
     }
 
-    /// One request; the connection is kept where it may be.
+    /// Sends one request, and keeps the connection open if allowed.
     fn ask(&self, connection: &mut Option<TcpStream>) -> std::io::Result<String> {
         if let Some(stream) = connection.take() {
             match self.ask_over(stream, connection) {
@@ -183,14 +183,14 @@ impl Client {
     }
 }
 
-/// A connection without a whole answer.
+/// A connection that closed before the response was complete.
 struct Broken {
-    /// Whether there was a byte of it.
+    /// Whether any part of the response arrived.
     began: bool,
     error: std::io::Error,
 }
 
-/// Whether an answer is there to its end: by its length, or in pieces with the last.
+/// Returns whether a response is complete, going by its length or its final chunk.
 fn is_whole(answer: &[u8]) -> bool {
     let text = String::from_utf8_lossy(answer);
     let Some((head, body)) = text.split_once("\r\n\r\n") else {
@@ -207,7 +207,7 @@ fn is_whole(answer: &[u8]) -> bool {
     }
 }
 
-/// Spreads requests over the addresses, each on a new connection. Returns the number of answers
+/// Spreads requests over the addresses, each on a new connection. Returns the number of responses
 /// from each pod.
 #[track_caller]
 pub(crate) fn count_answers(addresses: &[String], requests: usize) -> BTreeMap<String, usize> {

@@ -1,9 +1,9 @@
-//! Three processes that are one cluster, as three machines would be, each at a loopback address of
-//! its own.
+//! A cluster of three processes that stand in for three machines, each with its own loopback
+//! address.
 
 use super::{Cluster, Options, eventually};
 
-/// A cluster of three processes with these arguments, all of them voters.
+/// Starts a cluster of three voters with these arguments.
 #[track_caller]
 pub(crate) fn three(arguments: [&[&str]; 3]) -> [Cluster; 3] {
     let first = Cluster::with(&Options {
@@ -30,13 +30,13 @@ pub(crate) fn three(arguments: [&[&str]; 3]) -> [Cluster; 3] {
     machines
 }
 
-/// A token that lets machines in.
+/// Creates a join token.
 #[track_caller]
 pub(crate) fn token(cluster: &Cluster) -> String {
     cluster.coracle(&["token", "create"]).ok().trim().to_owned()
 }
 
-/// The cells of `coracle members`, a line a member.
+/// Returns the cells of `coracle members`, one row per member.
 #[track_caller]
 pub(crate) fn table(cluster: &Cluster) -> Vec<Vec<String>> {
     let table = cluster.coracle(&["members"]).ok();
@@ -47,7 +47,7 @@ pub(crate) fn table(cluster: &Cluster) -> Vec<Vec<String>> {
         .collect()
 }
 
-/// The line of one member.
+/// Returns one member's row.
 #[track_caller]
 pub(crate) fn row(cluster: &Cluster, id: u64) -> Vec<String> {
     let table = table(cluster);
@@ -55,7 +55,7 @@ pub(crate) fn row(cluster: &Cluster, id: u64) -> Vec<String> {
     found.unwrap_or_else(|| panic!("member {id} is not in the list: {table:?}"))
 }
 
-/// The place of the leader among the members, as one that runs knows.
+/// Returns the index of the leader among the members, according to a running member.
 #[track_caller]
 pub(crate) fn leader(members: &[Cluster], asked: usize) -> usize {
     eventually("somebody leads", || {

@@ -1,5 +1,5 @@
-//! Makes the output of commands comparable: names that the server drew, ages and addresses become
-//! words.
+//! Makes command output comparable by replacing generated names, ages and addresses with
+//! placeholders.
 
 use crate::tests;
 
@@ -7,7 +7,7 @@ tests! {
     ages_and_addresses_and_drawn_names_are_masked_and_nothing_else: [],
 }
 
-/// Replacements, the first that fits a word winning.
+/// A list of replacements. The first one that matches a word wins.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Mask {
     names: Vec<(String, String)>,
@@ -15,30 +15,30 @@ pub(crate) struct Mask {
 }
 
 impl Mask {
-    /// Ages, addresses and the spaces between columns.
+    /// Creates a mask for ages, addresses and the spaces between columns.
     pub(crate) fn new() -> Self {
         Self::default()
     }
 
-    /// And this text, wherever it stands.
+    /// Also replaces this text wherever it occurs.
     pub(crate) fn name(mut self, text: &str, word: &str) -> Self {
         assert!(!text.is_empty(), "nothing to mask as {word}");
         self.names.push((text.to_owned(), word.to_owned()));
         self
     }
 
-    /// And this word, where it stands alone.
+    /// Also replaces this text where it is a whole word.
     pub(crate) fn word(mut self, text: &str, word: &str) -> Self {
         self.words.push((text.to_owned(), word.to_owned()));
         self
     }
 
-    /// The text with its lines' columns a constant two spaces apart, in the order printed.
+    /// Masks the text and separates its columns by two spaces, keeping the order of lines.
     pub(crate) fn apply(&self, text: &str) -> String {
         text.lines().map(|line| self.line(line) + "\n").collect()
     }
 
-    /// The same, the lines after the first in alphabetical order: for lists whose order is drawn.
+    /// Like `apply`, but sorts the lines after the first. Use this for lists in random order.
     pub(crate) fn sorted(&self, text: &str) -> String {
         let mut lines: Vec<String> = text.lines().map(|line| self.line(line) + "\n").collect();
         if let Some(rows) = lines.get_mut(1..) {
@@ -87,7 +87,7 @@ impl Mask {
     }
 }
 
-/// `5s`, `2m10s`, `3d4h`, and `<unknown>` never.
+/// Returns whether a word is an age such as `5s`, `2m10s` or `3d4h`. `<unknown>` is not.
 fn is_age(word: &str) -> bool {
     let mut digits = 0;
     let mut units = 0;

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 static GIVEN: AtomicU32 = AtomicU32::new(0);
 
-/// A text that no other test has, in this process or in another: short, of digits and a dash.
+/// Returns a short string of digits and a dash that is unique across all tests and processes.
 pub(crate) fn unique() -> String {
     format!(
         "{}-{}",

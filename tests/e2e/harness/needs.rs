@@ -1,4 +1,5 @@
-//! The tests' requirements on the machine. The first test with a requirement checks it, once.
+//! What tests require of the machine. Each requirement is checked once, by the first test that has
+//! it.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -17,46 +18,45 @@ const REDIRECTED: &str = "another cluster's rules redirect the connections to co
 /// A test's requirement on the machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Need {
-    /// kubectl.
     Kubectl,
-    /// kubectl of the server's version. Another version prints other words, and encodes an object
+    /// kubectl in the server's version. Other versions print different messages and encode objects
     /// differently.
     CurrentKubectl,
-    /// Docker Engine at its usual socket, its client, and a static busybox to make images of.
+    /// Docker Engine at its default socket, its client, and a static busybox to build images from.
     Docker,
-    /// Docker Engines of the test's own beside the machine's: `dockerd`, and root.
+    /// Private Docker Engines alongside the machine's, which need `dockerd` and root.
     OwnDocker,
-    /// The rights of root.
+    /// Root privileges.
     Root,
-    /// A memory cgroup of the test's own.
+    /// A private memory cgroup.
     Cgroups,
-    /// A registry of the test's own: Debian's `docker-registry`.
+    /// A private registry, which needs Debian's `docker-registry`.
     Registry,
     /// Network namespaces: `ip`, `iptables`, and root.
     Namespaces,
-    /// A terminal for kubectl: `script` of util-linux makes one.
+    /// A terminal for kubectl, which `script` from util-linux provides.
     Terminal,
     /// Rust's targets `wasm32-wasip1` and `wasm32-wasip2`.
     WasmTargets,
-    /// The compiler that built the example's module. Another release, or another host, gives other
+    /// The compiler that built the example's module. A different release or host produces different
     /// bytes.
     PinnedRust,
     /// Another program, by its name.
     Program(&'static str),
-    /// A module of python3.
+    /// A Python 3 module.
     Python(&'static str),
-    /// This many processes that are one cluster, each at an address of its own. They mostly wait,
-    /// so the test counts as two.
+    /// A cluster of this many processes, each with its own address. They are mostly idle, so the
+    /// test counts as two.
     Members(u32),
-    /// A processor for clients that send requests without a pause. The test counts as three.
+    /// A CPU for clients that send requests continuously. The test counts as three.
     Busy,
-    /// The processors: the test measures time or processor time, or would disturb those that wait.
-    /// It runs alone.
+    /// All CPUs, because the test measures time or CPU time, or would disturb tests that wait. It
+    /// runs alone.
     Alone,
 }
 
 impl Need {
-    /// Checks the requirement. The answer names the missing tool and its source.
+    /// Checks the requirement. If it is not met, returns the missing tool and where to get it.
     fn look(self) -> Option<String> {
         let missing = |is_there: bool, what: &str| (!is_there).then(|| what.to_owned());
         match self {
@@ -133,7 +133,7 @@ impl Need {
                     .nth(1)
                     .expect("it names a channel");
                 let version = rustc_prints(&["--version"]);
-                // A distribution adds its own remark in further parentheses.
+                // A distribution appends its own remark in extra parentheses.
                 let is_pinned = version.starts_with(&format!("rustc {pinned} ("))
                     && version.matches('(').count() == 1;
                 let is_host =
@@ -162,7 +162,8 @@ thread_local! {
     pub(super) static DECLARED: Cell<Option<&'static [Need]>> = const { Cell::new(None) };
 }
 
-/// An undeclared use would pass in CI, and fail for a newcomer without kubectl.
+/// Checks that the current test declares kubectl. An undeclared use would pass in CI, but fail for
+/// a newcomer without kubectl.
 pub(super) fn check_kubectl_is_declared() {
     let is_declared =
         |needs: &[Need]| needs.contains(&Need::Kubectl) || needs.contains(&Need::CurrentKubectl);
@@ -172,7 +173,7 @@ pub(super) fn check_kubectl_is_declared() {
     );
 }
 
-/// A message about the unmet requirements; `None` if all are met.
+/// Describes the unmet requirements, or returns `None` if all are met.
 pub(crate) fn missing(needs: &[Need]) -> Option<String> {
     static LOOKED: Mutex<BTreeMap<Need, Option<String>>> = Mutex::new(BTreeMap::new());
     let mut looked = LOOKED.lock().unwrap_or_else(PoisonError::into_inner);
@@ -181,7 +182,7 @@ pub(crate) fn missing(needs: &[Need]) -> Option<String> {
         .find_map(|need| looked.entry(*need).or_insert_with(|| need.look()).clone())
 }
 
-/// How many of the tests that run at a time one with these needs counts for.
+/// Returns how many concurrency slots a test with these needs takes.
 pub(crate) fn slots(needs: &[Need]) -> u32 {
     let slots = needs.iter().map(|need| match need {
         Need::Busy => 3,
@@ -191,8 +192,8 @@ pub(crate) fn slots(needs: &[Need]) -> u32 {
     slots.max().unwrap_or(1)
 }
 
-/// Lets this process have as many files open as the system allows: clusters run in it, with their
-/// clients.
+/// Raises this process's open-file limit to the maximum, because clusters and their clients run in
+/// it.
 pub(crate) fn allow_all_files() {
     let mut limit = getrlimit(Resource::Nofile);
     limit.current = limit.maximum;
@@ -220,14 +221,14 @@ fn succeeds(program: &str, arguments: &[&str]) -> bool {
     command.status().is_ok_and(|status| status.success())
 }
 
-/// Whether a program is where programs are looked for. Not all of them say their version.
+/// Returns whether a program is on the `PATH`. Not all programs can print their version.
 fn is_installed(program: &str) -> bool {
     let path = std::env::var_os("PATH").unwrap_or_default();
     std::env::split_paths(&path).any(|folder| folder.join(program).is_file())
 }
 
-/// Whether a cluster outside the tests has changed this machine's network. The tests do that only
-/// in namespaces of their own.
+/// Returns whether a cluster outside the tests has changed this machine's network. The tests only
+/// do that in their own namespaces.
 fn is_redirected() -> bool {
     let routes = Command::new("ip")
         .args(["route", "show", "proto", "67"])

@@ -1,4 +1,4 @@
-//! A user's everyday steps without kubectl, through `coracle` and plain requests.
+//! Everyday user actions without kubectl, through `coracle` and plain requests.
 //!
 //! `what` is `KIND` or `KIND/NAME` in the namespace `default`, or a whole path. Either may end with
 //! a query.
@@ -35,7 +35,8 @@ fn each(found: Value) -> Vec<Value> {
 }
 
 impl User {
-    /// One try on a new connection, as a command would make it. The code is 0 if no answer comes.
+    /// Sends one request on a new connection, as a command would. The code is 0 if there is no
+    /// response.
     pub(crate) fn request(&self, method: &str, what: &str, body: &Value) -> Answer {
         let kind = if method == "PATCH" {
             "application/strategic-merge-patch+json"
@@ -56,7 +57,7 @@ impl User {
         self.request("GET", what, &Value::Null)
     }
 
-    /// The field at a JSON pointer as a text, of each object.
+    /// Returns the field at a JSON pointer of each object, as a string.
     #[track_caller]
     pub(crate) fn fields(&self, what: &str, pointer: &str) -> Vec<String> {
         let text = |field: &Value| {
@@ -71,7 +72,7 @@ impl User {
             .collect()
     }
 
-    /// The first of [`Self::fields`], or an empty text.
+    /// Returns the first of [`Self::fields`], or an empty string.
     #[track_caller]
     pub(crate) fn field(&self, what: &str, pointer: &str) -> String {
         self.fields(what, pointer)
@@ -85,14 +86,14 @@ impl User {
         self.fields(what, "/metadata/name")
     }
 
-    /// The messages of the Events that a field selector selects, one in each line.
+    /// Returns the messages of the Events that match a field selector, one per line.
     #[track_caller]
     pub(crate) fn events(&self, selector: &str) -> String {
         self.fields(&format!("events?fieldSelector={selector}"), "/message")
             .join("\n")
     }
 
-    /// `coracle apply` of a text.
+    /// Runs `coracle apply` on a string.
     #[track_caller]
     pub(crate) fn apply(&self, manifest: &str) -> String {
         kubectl::run(
@@ -102,7 +103,7 @@ impl User {
         .ok()
     }
 
-    /// `coracle logs`. The arguments are one text, split at spaces.
+    /// Runs `coracle logs`. The arguments are one string, split at spaces.
     #[track_caller]
     pub(crate) fn logs(&self, arguments: &str) -> String {
         self.coracle(
@@ -141,7 +142,7 @@ impl User {
         self.create(&format!("deployment/{name}"), json!({"spec": spec}));
     }
 
-    /// A strategic merge patch.
+    /// Applies a strategic merge patch.
     #[track_caller]
     pub(crate) fn patch(&self, what: &str, patch: Value) {
         self.request("PATCH", what, &patch).ok();
@@ -163,7 +164,8 @@ impl User {
         self.patch(what, json!({"spec": {"template": {"spec": spec}}}));
     }
 
-    /// Deletes, and waits until the objects are gone. A controller may have made new ones by then.
+    /// Deletes objects and waits until they are gone. A controller may have created new ones by
+    /// then.
     #[track_caller]
     pub(crate) fn delete(&self, what: &str) {
         let uids = self.fields(what, "/metadata/uid");

@@ -1,10 +1,10 @@
-//! Panics of clusters that run in this process. The names of threads of the product begin with its
-//! name, and so do those that a test gives to a cluster.
+//! Detects panics in clusters that run in this process. The names of Coracle's threads start with
+//! its name, and so do those of threads that a test gives to a cluster.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::{panic, thread};
 
-/// How the names of a cluster's threads begin.
+/// The name prefix of a cluster's threads.
 pub(crate) const CLUSTER: &str = "coracle-";
 
 static PANICS: Mutex<Vec<String>> = Mutex::new(Vec::new());
@@ -13,7 +13,7 @@ fn panics() -> MutexGuard<'static, Vec<String>> {
     PANICS.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Remembers from now on which of these threads panic, and prints panics as before.
+/// Starts recording the panics of cluster threads. Panics are still printed as before.
 pub(crate) fn watch() {
     let print = panic::take_hook();
     panic::set_hook(Box::new(move |panic| {

@@ -1,5 +1,5 @@
-//! Components in Python, kept between runs: componentize-py compiles a whole interpreter for each
-//! build.
+//! Caches Python components between runs, because componentize-py compiles a whole interpreter for
+//! each build.
 
 use std::fs;
 use std::path::Path;

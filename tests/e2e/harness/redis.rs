@@ -13,7 +13,7 @@ use super::{Embedded, User, eventually, finish};
 const PORTS: [u16; 2] = [6379, 6380];
 const PASSWORD: &str = "open-sesame";
 
-/// A running server with a password, and with TLS at its second port. It stops with the value.
+/// A running server with a password, and with TLS on its second port. It is stopped on drop.
 pub(crate) struct Redis {
     files: User,
     address: Address,
@@ -50,7 +50,7 @@ impl Redis {
         redis
     }
 
-    /// Starts the process again, without its keys.
+    /// Restarts the process, which loses its keys.
     #[track_caller]
     pub(crate) fn resume(&mut self) {
         let ip = self.address.ip;

@@ -1,5 +1,4 @@
-//! A registry of Debian's `docker-registry`, in a temporary directory, on a free port of this
-//! machine.
+//! A registry that runs Debian's `docker-registry` in a temporary directory, on a free local port.
 
 use std::cell::RefCell;
 use std::fs;
@@ -11,8 +10,8 @@ use tempfile::TempDir;
 
 use super::{Docker, Ran, eventually, program};
 
-/// The user of a private registry, the password, both as `docker login` keeps them, and their line
-/// in a file of htpasswd's.
+/// The user of a private registry and the password, both as `docker login` stores them, and their
+/// htpasswd line.
 pub(crate) const USER: &str = "me";
 pub(crate) const PASSWORD: &str = "secret";
 const AUTH: &str = "bWU6c2VjcmV0";
@@ -23,13 +22,13 @@ pub(crate) fn digest(bytes: &[u8]) -> String {
     format!("sha256:{:x}", Sha256::digest(bytes))
 }
 
-/// A running registry, stopped with the value.
+/// A running registry, which is stopped on drop.
 pub(crate) struct Registry {
     directory: TempDir,
     process: Child,
     /// The names of images that an Engine may have pulled from here.
     containers: RefCell<Vec<String>>,
-    /// `localhost:PORT`, as images name it.
+    /// The registry's `localhost:PORT`, as it appears in image names.
     pub(crate) host: String,
 }
 
@@ -85,13 +84,13 @@ impl Registry {
         }
     }
 
-    /// `coracle image push` of a module's text, as the registry's user. The cluster does not know
-    /// that login.
+    /// Runs `coracle image push` for a module in text format, as the registry's user. The cluster
+    /// does not know these credentials.
     pub(crate) fn push(&self, name: &str, module: &str) -> Ran {
         self.push_wasm(name, module.as_bytes())
     }
 
-    /// The same of a module or component, binary or text.
+    /// Like `push`, for a module or component in binary or text format.
     pub(crate) fn push_wasm(&self, name: &str, module: &[u8]) -> Ran {
         let home = self.home();
         fs::write(home.join("pushed"), module).expect("a file is written");
@@ -150,8 +149,8 @@ impl Registry {
         super::finish(curl).ok()
     }
 
-    /// `docker push` of an image that the Engine has by another name, as the registry's user. The
-    /// Engine forgets the new name.
+    /// Tags an image that the Engine has under another name, and runs `docker push` as the
+    /// registry's user. The new tag is then removed.
     #[track_caller]
     pub(crate) fn push_container(&self, docker: &Docker, name: &str, image: &str) {
         let name = format!("{}/{name}", self.host);

@@ -1,9 +1,9 @@
-//! The runtime of a test's pods: WebAssembly or containers. A test that has to hold for both is
+//! The runtime of a test's pods: WebAssembly or containers. A test that must hold for both is
 //! written once, with this as its parameter.
 
 use super::{Cluster, Docker, Registry, eventually, machines, unique};
 
-/// The tests' own cut of the examples' application as an image of containers.
+/// The tests' version of the example application, for a container image.
 const PROGRAM: &str = env!("CARGO_BIN_EXE_express-in-a-container");
 
 /// The runtime of three machines.
@@ -12,11 +12,12 @@ pub(crate) enum Runs {
     Containers(Containers),
 }
 
-/// One Engine stands for the machines' three: each has the containers of its own name.
+/// One Engine stands in for those of the three machines. Each machine owns the containers with its
+/// name.
 pub(crate) struct Containers {
     pub(crate) machines: [Docker; 3],
-    /// The name of an image of this test alone, without the version: the next build is another
-    /// program.
+    /// An image name without the version. It is unique to this test, because the next build may be
+    /// a different program.
     image: String,
 }
 
@@ -36,7 +37,7 @@ impl Runs {
         Self::Containers(Containers { machines, image })
     }
 
-    /// Three machines that run such pods. A machine that is lost gives its pods up after a second.
+    /// Starts three machines that run such pods. A lost machine's pods are evicted after a second.
     #[track_caller]
     pub(crate) fn machines(&self) -> [Cluster; 3] {
         let names: [String; 3] = match self {
@@ -72,8 +73,8 @@ impl Runs {
         }
     }
 
-    /// Has the second version in a registry under this name, and nowhere else; the image to use it
-    /// by.
+    /// Puts the second version in a registry under this name, and nowhere else. Returns the image
+    /// reference.
     #[track_caller]
     pub(crate) fn push(&self, registry: &Registry, name: &str) -> String {
         match self {
@@ -88,7 +89,8 @@ impl Runs {
         format!("{}/{name}", registry.host)
     }
 
-    /// A machine loses its power: its process and all that ran there is gone, without a word.
+    /// Simulates a power failure, in which a machine's process and everything that ran there stop
+    /// without notice.
     #[track_caller]
     pub(crate) fn lose(&self, machines: &mut [Cluster; 3], machine: usize) {
         machines[machine].signal("KILL");

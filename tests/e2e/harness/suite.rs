@@ -1,5 +1,5 @@
-//! The runner of this executable: it takes libtest's arguments and prints its lines, and knows each
-//! test's requirements.
+//! The test runner. It accepts libtest's arguments, prints libtest's output, and knows each test's
+//! requirements.
 //!
 //! Only the smoke tests run by default. The others behave like tests with `#[ignore]`: they need
 //! `--ignored` or `--include-ignored`.
@@ -22,15 +22,16 @@ use super::{needs, panics};
 
 /// With the value `all`, an unmet requirement fails a test. Otherwise the runner ignores that test.
 const REQUIRE: &str = "CORACLE_TESTS_REQUIRE";
-/// The reason for ignoring a test that is no smoke test. `.ci/run` accepts no other reason.
+/// The reason given for ignoring tests other than the smoke tests. `.ci/run` accepts no other
+/// reason.
 const SLOW_TEST: &str = "slow; run `cargo test --workspace --tests -- --ignored`";
-/// After this time a test is named that still runs, as libtest does it.
+/// The time after which a test that is still running is reported, as in libtest.
 const SLOW: Duration = Duration::from_mins(1);
 
-/// One test. The macro [`tests`](crate::tests) makes it.
+/// One test, created by the [`tests`](crate::tests) macro.
 #[derive(Debug)]
 pub(crate) struct Test {
-    /// The path of its module, the crate's name included.
+    /// The path of the test's module, including the crate name.
     pub(crate) module: &'static str,
     pub(crate) name: &'static str,
     pub(crate) run: fn(),
@@ -58,13 +59,13 @@ macro_rules! tests {
     };
 }
 
-/// libtest's arguments. It takes any number of filters, libtest-mimic one.
+/// libtest's arguments. libtest takes any number of filters, but libtest-mimic only one.
 #[derive(Debug, Parser)]
 #[command(disable_version_flag = true)]
 struct CommandLine {
     #[command(flatten)]
     usual: Arguments,
-    /// More filters: a test runs when one of them fits.
+    /// Additional filters. A test runs if any of them matches.
     #[arg(value_name = "FILTER")]
     others: Vec<String>,
 }
@@ -73,28 +74,28 @@ struct CommandLine {
 #[derive(Debug)]
 struct Run {
     turns: Turns,
-    /// A test that lacks something fails, and is not ignored.
+    /// Whether an unmet requirement fails a test instead of ignoring it.
     is_strict: bool,
     /// The full names of the tests that run by default.
     smoke_tests: &'static [&'static str],
-    /// The tests that run, and since when.
+    /// The running tests and their start times.
     running: Mutex<BTreeMap<String, Instant>>,
-    /// The duration, start and name of each test that has ended.
+    /// The duration, start time and name of each finished test.
     ended: Mutex<Vec<(Duration, Instant, String)>>,
 }
 
 /// A test's place in the queue. Dropping it lets the next test ask for a turn.
 ///
-/// Without it the threads ask in any order, and an early exclusive test empties the machine in the
-/// middle of a run.
+/// Without it, threads would ask in any order, and an early exclusive test would drain the machine
+/// in the middle of a run.
 #[derive(Debug)]
 struct Ticket {
     previous: Option<Receiver<()>>,
     _next: Sender<()>,
 }
 
-/// Runs the tests of these modules as the arguments of the process say. `smoke_tests` has the full
-/// names of those that run by default.
+/// Runs the tests of these modules according to the process's arguments. `smoke_tests` holds the
+/// full names of those that run by default.
 pub(crate) fn run(modules: &[&'static [Test]], smoke_tests: &'static [&'static str]) -> ExitCode {
     let CommandLine { mut usual, others } = CommandLine::parse();
     let is_strict = match std::env::var(REQUIRE).as_deref() {
@@ -130,10 +131,10 @@ pub(crate) fn run(modules: &[&'static [Test]], smoke_tests: &'static [&'static s
         };
         tests.retain(|(_, test)| filters.iter().any(|filter| fits(&test.full_name(), filter)));
     }
-    // Busy tests are the longest and begin first. Exclusive tests come last. Tests of several
-    // members mostly wait, so they run among the small ones, which compute. They advance faster, so
-    // small tests fill the end. The modules take turns, because the tests of one module compete for
-    // one resource, such as Docker or the compiler.
+    // Busy tests take the longest, so they start first, and exclusive tests come last. Multi-member
+    // tests mostly wait, so they are mixed in with the small, CPU-bound ones. They go through the
+    // queue faster, so small tests fill the end. Modules are interleaved, because the tests of one
+    // module compete for the same resource, such as Docker or the compiler.
     tests.sort_by_key(|(row, test)| {
         let is_busy = test.needs.contains(&Need::Busy);
         let round = if is_busy {
@@ -160,7 +161,7 @@ pub(crate) fn run(modules: &[&'static [Test]], smoke_tests: &'static [&'static s
         };
         trials.push(test.trial(&run, &usual, ticket));
     }
-    // Each test waits for its turn by itself.
+    // Give each test its own thread, because each waits for its turn by itself.
     usual.test_threads = usual.test_threads.or(Some(trials.len().max(1)));
     let watching = Arc::clone(&run);
     thread::spawn(move || watching.name_slow_tests());
@@ -170,7 +171,7 @@ pub(crate) fn run(modules: &[&'static [Test]], smoke_tests: &'static [&'static s
 }
 
 impl Test {
-    /// As libtest names a test: `module::function`.
+    /// Returns the test's name as libtest would: `module::function`.
     fn full_name(&self) -> String {
         let module = self
             .module
@@ -214,7 +215,7 @@ impl Run {
             needs::DECLARED.set(Some(needs));
             run();
         };
-        // In a thread of its name, which a panic names.
+        // Run in a thread named after the test, so that panic messages show the name.
         let ended = thread::Builder::new()
             .name(name.clone())
             .spawn(run)
@@ -236,7 +237,7 @@ impl Run {
         self.running.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Names each test that takes long, once, for as long as the process lives.
+    /// Reports each slow test once, for as long as the process runs.
     fn name_slow_tests(&self) {
         let mut named = Vec::new();
         loop {

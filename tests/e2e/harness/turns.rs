@@ -1,4 +1,5 @@
-//! How tests share the machine: a limited number at a time, and those that measure it alone.
+//! How tests share the machine. A limited number run at a time, and those that take measurements
+//! run alone.
 
 use std::fs::File;
 use std::sync::Arc;
@@ -9,7 +10,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use super::address;
 use super::needs::{self, Need};
 
-/// How many tests run at a time for each processor: they wait most of the time.
+/// The number of concurrent tests per CPU. Tests spend most of their time waiting.
 const TESTS_A_PROCESSOR: usize = 3;
 
 /// The slots of this process's tests.
@@ -19,7 +20,7 @@ pub(crate) struct Turns {
     all: u32,
 }
 
-/// A test's part of the machine, until it is dropped.
+/// A test's share of the machine, which is released on drop.
 #[derive(Debug)]
 pub(crate) struct Turn {
     _slots: OwnedSemaphorePermit,
@@ -27,12 +28,12 @@ pub(crate) struct Turn {
 }
 
 impl Turns {
-    /// As many slots as are asked for, or as the machine has processors for.
+    /// Creates the requested number of slots, or a number that suits the machine's CPUs.
     pub(crate) fn new(asked: Option<usize>) -> Self {
         let processors = available_parallelism().map_or(1, usize::from);
-        // Where all clusters have one address, two of them would take the same node port. The odd
-        // slot lets a small test run beside tests of several members, which count as two and leave
-        // the processors idle.
+        // If all clusters share one address, two of them could take the same node port. The extra
+        // slot lets a small test run alongside multi-member tests, which count as two but leave the
+        // CPUs idle.
         let usual = if address::is_own_possible() {
             processors * TESTS_A_PROCESSOR + 1
         } else {
@@ -60,10 +61,11 @@ impl Turns {
     }
 }
 
-/// Takes a part of the machine, or all of it, among all processes that run tests here: under
-/// nextest each test is one.
+/// Takes a share of the machine, or all of it, across all test processes. Under nextest, each test
+/// is its own process.
 fn machine(alone: bool) -> File {
-    // A test that waits until the others have ended keeps the door shut: no other begins meanwhile.
+    // An exclusive test holds this lock while it waits for the others, so that no new test can
+    // start.
     let _door = lock("door");
     let machine = open("machine");
     if alone {
@@ -75,7 +77,7 @@ fn machine(alone: bool) -> File {
     machine
 }
 
-/// Waits until no other process or thread has the lock of this name; it is released with the value.
+/// Takes the named lock, which is shared by all processes and threads and released on drop.
 pub(crate) fn lock(name: &str) -> File {
     let file = open(name);
     file.lock().expect("a file can be locked");
@@ -84,7 +86,8 @@ pub(crate) fn lock(name: &str) -> File {
 
 fn open(name: &str) -> File {
     let path = std::env::temp_dir().join(format!("coracle-tests-{name}.lock"));
-    // Another user may have made it: a lock needs no right to write.
+    // Open it read-only, because another user may have created it and locking needs no write
+    // permission.
     File::open(&path)
         .or_else(|_| File::create(&path))
         .expect("there is room for a temporary file")

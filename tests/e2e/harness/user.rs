@@ -1,5 +1,5 @@
-//! The user of a cluster: a home directory with a kubeconfig, and kubectl, `coracle` and HTTP by
-//! it.
+//! A cluster's user: a home directory with a kubeconfig, which kubectl, `coracle` and HTTP requests
+//! use.
 
 use std::cell::OnceCell;
 use std::fs;
@@ -19,7 +19,7 @@ pub(crate) struct User {
     http: OnceCell<Http>,
 }
 
-/// The program under test, with nothing of the user's around it.
+/// Returns a command for the binary under test, isolated from the real user's environment.
 pub(crate) fn program(home: &Path) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_coracle-under-test"));
     command
@@ -37,7 +37,8 @@ impl User {
         }
     }
 
-    /// Where the test can put files; home of the programs that it starts.
+    /// Returns the directory for the test's files, which is also the home of the programs that it
+    /// starts.
     pub(crate) fn directory(&self) -> &Path {
         self.home.path()
     }
@@ -46,7 +47,7 @@ impl User {
         self.directory().join(name)
     }
 
-    /// Writes a file into the folder that the programs run in.
+    /// Writes a file into the programs' working directory.
     pub(crate) fn write(&self, name: &str, text: &str) {
         fs::write(self.path(name), text).expect("a file is written");
     }
@@ -55,7 +56,7 @@ impl User {
         self.path("kubeconfig")
     }
 
-    /// `127.…:PORT`, as the kubeconfig says.
+    /// Returns the server's `127.…:PORT` from the kubeconfig.
     pub(crate) fn address(&self) -> String {
         let text = fs::read_to_string(self.kubeconfig()).expect("the kubeconfig can be read");
         let (_, server) = text
@@ -70,7 +71,7 @@ impl User {
         )
     }
 
-    /// Forgets how the cluster was reached: it may be elsewhere now.
+    /// Forgets the cached connection, because the cluster may have moved.
     pub(super) fn forget(&mut self) {
         self.http = OnceCell::new();
     }
@@ -89,12 +90,12 @@ impl User {
         command
     }
 
-    /// Runs kubectl, in the folder of the test's files.
+    /// Runs kubectl in the test's directory.
     pub(crate) fn run(&self, arguments: &[&str]) -> Ran {
         self.run_with(arguments, &[], None)
     }
 
-    /// The same with environment variables, and with something on its standard input.
+    /// Like `run`, but with environment variables and input on stdin.
     pub(crate) fn run_with(
         &self,
         arguments: &[&str],
@@ -106,7 +107,7 @@ impl User {
         kubectl::run(command, input)
     }
 
-    /// A kubectl that the test itself starts.
+    /// Returns a kubectl command for the test to start itself.
     pub(crate) fn kubectl_command(&self, arguments: &[&str]) -> Command {
         super::needs::check_kubectl_is_declared();
         let mut command = Command::new("kubectl");
@@ -115,7 +116,7 @@ impl User {
             .env("HOME", self.directory())
             .env("KUBECONFIG", self.kubeconfig())
             .env("TZ", "UTC");
-        // A short process wastes processor time on collecting garbage and on idle threads.
+        // A short-lived process wastes CPU time on garbage collection and idle threads.
         command.envs([
             ("GOGC", "off"),
             ("GOMEMLIMIT", "512MiB"),
@@ -124,21 +125,22 @@ impl User {
         command
     }
 
-    /// The output of a kubectl that must succeed. The arguments are one text, split at spaces.
+    /// Runs kubectl, asserts success, and returns its stdout. The arguments are one string, split
+    /// at spaces.
     #[track_caller]
     pub(crate) fn kubectl(&self, arguments: &str) -> String {
         self.run(&arguments.split_whitespace().collect::<Vec<_>>())
             .ok()
     }
 
-    /// The error output of a kubectl that must fail.
+    /// Runs kubectl, asserts failure, and returns its stderr.
     #[track_caller]
     pub(crate) fn kubectl_fails(&self, arguments: &str) -> String {
         self.run(&arguments.split_whitespace().collect::<Vec<_>>())
             .fails()
     }
 
-    /// `kubectl apply` of a text.
+    /// Runs `kubectl apply` on a string.
     #[track_caller]
     pub(crate) fn kubectl_apply(&self, manifest: &str) -> String {
         self.run_with(&["apply", "-f", "-"], &[], Some(manifest))
@@ -152,7 +154,7 @@ impl User {
         self.coracle(&["image", "import", name, "image.wat"]).ok()
     }
 
-    /// Requests as the administrator.
+    /// Returns an HTTP client with admin credentials.
     pub(crate) fn http(&self) -> &Http {
         self.http
             .get_or_init(|| Http::new(&self.kubeconfig(), Token::Admin))
@@ -166,7 +168,7 @@ impl User {
         answer.json()
     }
 
-    /// Waits until an object is as `holds` says, and returns it.
+    /// Waits until an object satisfies `holds`, and returns it.
     #[track_caller]
     pub(crate) fn wait(&self, what: &str, path: &str, holds: impl Fn(&Value) -> bool) -> Value {
         eventually(what, || {

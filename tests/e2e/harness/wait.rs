@@ -3,10 +3,11 @@
 use std::fmt::Debug;
 use std::time::{Duration, Instant};
 
-/// Far more than anything takes on a slow machine, so that only a condition that never holds fails.
+/// Far longer than anything takes on a slow machine, so that only a condition that never holds
+/// fails.
 const PATIENCE: Duration = Duration::from_mins(1);
-/// The bounds of a pause. Between them it lasts as long as the last look, which may have started a
-/// process.
+/// The limits of the pause between polls. Within them, it lasts as long as the last poll, which may
+/// have started a process.
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_millis(250);
 
@@ -16,7 +17,7 @@ pub(crate) fn eventually<T, E: Debug>(what: &str, look: impl FnMut() -> Result<T
     eventually_within(PATIENCE, what, look)
 }
 
-/// The same with a custom timeout, for slow operations.
+/// Like `eventually`, but with a custom timeout for slow operations.
 #[track_caller]
 pub(crate) fn eventually_within<T, E: Debug>(
     patience: Duration,

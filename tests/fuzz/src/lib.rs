@@ -1,9 +1,8 @@
 //! The fuzz targets: every parser of bytes from disks, peers or users.
 //!
-//! Each target is a function that must not panic on any bytes; where something was read it must be
-//! writable again as it was. Targets begin with seeds that the code itself makes, so that no corpus
-//! is kept here. `.ci/nightly` runs them; with cargo-fuzz it is
-//! `cargo +nightly fuzz run peer --fuzz-dir tests/fuzz`.
+//! Each target is a function that must not panic on any input, and whatever it parses must survive
+//! a round trip. The code generates its own seeds, so no corpus is checked in. `.ci/nightly` runs
+//! the targets. With cargo-fuzz, use `cargo +nightly fuzz run peer --fuzz-dir tests/fuzz`.
 
 pub mod log;
 pub mod member;
@@ -13,10 +12,12 @@ pub mod protobuf;
 pub mod snapshot;
 pub mod text;
 
-/// Where a target writes its seeds before it begins, each target into a folder of its own.
+/// The environment variable that names where targets write their seeds, each in its own
+/// subdirectory.
 const SEEDS: &str = "CORACLE_FUZZ_SEEDS";
 
-/// Writes the seeds of a target, where they are asked for: libFuzzer reads its folders after this.
+/// Writes a target's seeds if that was requested. libFuzzer reads its corpus directories
+/// afterwards.
 pub fn plant(target: &str, seeds: &[Vec<u8>]) {
     let Some(folder) = std::env::var_os(SEEDS) else {
         return;
@@ -28,7 +29,7 @@ pub fn plant(target: &str, seeds: &[Vec<u8>]) {
     }
 }
 
-/// A transaction with something in each of its parts.
+/// Returns a transaction in which every part is non-empty.
 fn transaction(name: &str) -> coracle_store::Transaction {
     use coracle_api::resources::CONFIG_MAPS;
     use coracle_api::{Attributes, ObjectKey};

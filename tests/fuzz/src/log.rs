@@ -1,5 +1,5 @@
-//! The unsealed contents of a log: entries, the group, and whether a member can begin with all of
-//! it.
+//! The decrypted contents of a log: its entries, the Raft group, and whether a member can start
+//! from them.
 
 use coracle_base::wire::{
     Damage, self,
@@ -11,8 +11,8 @@ use coracle_raft::{
 };
 use coracle_store::{Entry, Store, StoreOptions};
 
-/// Entries are applied, and written again as the same. A log that is found sound is one that a
-/// member begins with.
+/// Entries must apply and survive a round trip. A member must be able to start from any log that
+/// passes validation.
 pub fn run(bytes: &[u8]) {
     if let Ok(entry) = Entry::decode(bytes) {
         assert_eq!(Entry::decode(&entry.encode()).as_ref(), Ok(&entry));
@@ -73,7 +73,7 @@ fn write(restored: &Restored) -> Vec<u8> {
     ))
 }
 
-/// An entry, and logs of members that began and that had a snapshot.
+/// Returns an entry, and the logs of a new member and of one with a snapshot.
 pub fn seeds() -> Vec<Vec<u8>> {
     let mut fresh = Restored::default();
     let mut member = Member::new(

@@ -101,7 +101,7 @@ fn talk() -> (Vec<Message>, Vec<u8>) {
     (said, steps)
 }
 
-/// The talk as it was, and its beginning.
+/// Returns the whole recorded exchange, and its beginning.
 pub fn seeds() -> Vec<Vec<u8>> {
     let (_, steps) = talk();
     let half = steps.len() / 2;

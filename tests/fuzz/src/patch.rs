@@ -1,4 +1,4 @@
-//! Patches of every kind on an object of a kind, or on anything.
+//! Patches of every type, applied to an object of a known kind or to arbitrary JSON.
 
 use std::sync::OnceLock;
 
@@ -11,7 +11,7 @@ fn registry() -> &'static Registry {
     REGISTRY.get_or_init(Registry::builtin)
 }
 
-/// The most bytes that one byte of text takes in JSON: `\u0001`.
+/// The maximum number of bytes that one byte of text takes in JSON, as in `\u0001`.
 const ESCAPED: usize = 6;
 
 /// The bytes are two JSON texts with a zero between them: the target, and the patch.

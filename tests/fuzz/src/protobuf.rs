@@ -1,4 +1,4 @@
-//! Bodies in protobuf, as clients send them.
+//! Protobuf request bodies, as clients send them.
 
 use std::sync::OnceLock;
 
@@ -16,7 +16,7 @@ fn type_of(api_version: &str, kind: &str) -> Option<TypeId> {
     Some(registry().by_gvk(&group, &version, kind)?.type_id)
 }
 
-/// The type is the one that the envelope names, or a Pod: the largest.
+/// Decodes the type that the envelope names, or else a Pod, which is the largest type.
 pub fn run(bytes: &[u8]) {
     let Ok(envelope) = Envelope::open(bytes) else {
         return;

@@ -20,14 +20,14 @@ pub fn run(bytes: &[u8]) {
     store.apply(1, &crate::entry(&["a", "z"]));
     let again = store.view().snapshot();
     let read = Store::restore(StoreOptions::default(), &again);
-    // A state that could not come from transactions may be refused the second time, but not
+    // A state that transactions could not produce may be rejected the second time, but must not be
     // misread.
     if let Ok(read) = read {
         assert_eq!(read.view().digest(), store.view().digest());
     }
 }
 
-/// States with and without objects, without head and checksum.
+/// Returns states with and without objects, minus the header and checksum.
 pub fn seeds() -> Vec<Vec<u8>> {
     let mut store = Store::new(StoreOptions::default());
     let mut seeds = vec![store.view().snapshot()];

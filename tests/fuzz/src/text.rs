@@ -1,4 +1,4 @@
-//! Texts of users: YAML, selectors, quantities, CEL, JSON of a kind.
+//! Text from users: YAML, selectors, quantities, CEL, and the JSON of a kind.
 
 use std::sync::OnceLock;
 
@@ -11,7 +11,7 @@ fn registry() -> &'static Registry {
     REGISTRY.get_or_init(Registry::builtin)
 }
 
-/// YAML that is read can be written and is the same again; everything else only must not panic.
+/// YAML that parses must survive a round trip. Everything else must just not panic.
 pub fn run(bytes: &[u8]) {
     let pod = registry()
         .by_gvk("", "v1", "Pod")
@@ -38,7 +38,7 @@ pub fn run(bytes: &[u8]) {
     }
 }
 
-/// A few of each.
+/// Returns a few inputs of each format.
 pub fn seeds() -> Vec<Vec<u8>> {
     let texts = [
         "kind: Pod\nmetadata: {name: a, labels: {x: \"1\"}}\nspec:\n  containers:\n  - {name: c, image: i, ports: [{containerPort: 80}]}\n",

@@ -1,5 +1,5 @@
-//! A component of an application. The query `WHAT=ARGUMENT` chooses a look at its surroundings, and
-//! the answer has the result.
+//! A component of an application. The query `WHAT=ARGUMENT` selects a part of its environment to
+//! inspect, and the response contains the result.
 
 use std::io::Read as _;
 

@@ -1,4 +1,4 @@
-//! A service that starts its answer, waits for a byte of the request's body, and traps.
+//! A service that starts its response, waits for one byte of the request body, and traps.
 
 use wasip2::http::types::{Fields, IncomingRequest, OutgoingResponse, ResponseOutparam};
 

@@ -1,4 +1,5 @@
-//! Tries to get at more than it is given. Its argument says how; a volume is at `/data`.
+//! Tries to access more than it was given. Its argument selects the attack, and a volume is mounted
+//! at `/data`.
 
 use std::ffi::{CString, c_char, c_int};
 use std::fs;
@@ -7,17 +8,17 @@ use std::fs;
 mod steps;
 
 unsafe extern "C" {
-    /// The standard library makes no links on WASI; the C library does.
+    /// Rust's standard library cannot create symlinks on WASI, but the C library can.
     fn symlink(target: *const c_char, path: *const c_char) -> c_int;
 }
 
-/// Folders of the machine above the volume.
+/// A path to the machine's directories above the volume.
 const UP: &str = "../../../..";
 
 fn link(target: &str, path: &str) {
     let target = CString::new(target).unwrap();
     let path = CString::new(path).unwrap();
-    // SAFETY: both are texts with an end.
+    // SAFETY: both pointers are to NUL-terminated strings.
     let _ = unsafe { symlink(target.as_ptr(), path.as_ptr()) };
 }
 
@@ -62,7 +63,7 @@ fn fill() {
     stream.blocking_write_and_flush(&[1; 4_096]).unwrap();
 }
 
-/// Names a file outside of its volume in every way there is.
+/// Tries every way of naming a file outside the volume.
 fn escape() {
     link("/etc", "/data/absolute");
     link(UP, "/data/up");
@@ -93,7 +94,7 @@ fn escape() {
     assert!(fs::hard_link("/data/up/secret", "/data/secret").is_err());
 }
 
-/// Puts a folder and a link that leads out in each other's place, again and again.
+/// Repeatedly swaps a directory with a symlink that leads outside the volume.
 fn swap(rounds: u32, outside: &str) {
     fs::create_dir_all("/data/inside").unwrap();
     fs::write("/data/inside/secret", "inside").unwrap();
@@ -107,7 +108,7 @@ fn swap(rounds: u32, outside: &str) {
     }
 }
 
-/// Reads there meanwhile.
+/// Reads through that path while it is being swapped.
 fn look(rounds: u32) {
     let mut inside = 0;
     let mut outside = 0;
@@ -124,7 +125,7 @@ fn look(rounds: u32) {
     );
 }
 
-/// Opens files and keeps them, and prints the count after every `often`.
+/// Opens files without closing them, and prints the count after every `often` files.
 fn open(often: usize) {
     fs::write("/data/file", "x").unwrap();
     let mut kept = Vec::new();

@@ -40,7 +40,7 @@ fn said(bucket: &store::Bucket, words: &[&str]) -> String {
             "{:?}",
             atomics::increment(bucket, key, delta.parse().unwrap())
         ),
-        // Increments repeatedly and gives the last result.
+        // Increment repeatedly and return the last result.
         ["count", key, times] => {
             let mut last = Ok(0);
             for _ in 0..times.parse().unwrap() {
@@ -78,7 +78,7 @@ fn said(bucket: &store::Bucket, words: &[&str]) -> String {
                 found => return format!("{:?}", found.map(|value| value.map(text))),
             }
         },
-        // The same through errors.
+        // Like `wait`, but ignore errors.
         ["retry", key] => loop {
             match bucket.get(key) {
                 Ok(Some(value)) => return text(value),

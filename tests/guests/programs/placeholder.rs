@@ -1,4 +1,5 @@
-//! A service with the `main` that `#[wstd::http_server]` writes. Its answers have only a trailer.
+//! A service with the `main` that `#[wstd::http_server]` generates. Its responses have only a
+//! trailer.
 
 use wasip2::http::types::{
     Fields, IncomingRequest, OutgoingBody, OutgoingResponse, ResponseOutparam,

@@ -1,5 +1,5 @@
-//! Ends by itself when it is asked to: with 1 (all that WASI 0.2 has for a failure), or, with the
-//! argument `deaf`, never. Given `unready`, it is not ready until then.
+//! Exits when it is asked to, with code 1, which is the only failure code in WASI 0.2. With the
+//! argument `deaf`, it never exits. With `unready`, it is not ready until then.
 
 use coracle_test_guests::coracle::pod::lifecycle;
 

@@ -1,4 +1,4 @@
-//! Says which of its streams are a terminal, and gives an answer to each line that it reads.
+//! Reports which of its streams are terminals, and replies to each line that it reads.
 
 use std::io::{IsTerminal as _, stderr, stdin, stdout};
 

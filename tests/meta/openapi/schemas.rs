@@ -1,9 +1,9 @@
 //! Derives JSON schemas from the source of serde types, with their doc comments as descriptions.
 //!
-//! The types belong to many crates, some at the bottom of the workspace. With a derive of schemars
-//! behind a feature, the tests would compile all crates a second time. So this module parses the
-//! definitions, and lets serde's own parser interpret the attributes. It panics on a construct that
-//! it cannot describe.
+//! The types belong to many crates, some at the bottom of the workspace. Deriving schemars behind a
+//! feature would make the tests compile all crates a second time. Instead, this module parses the
+//! type definitions and lets serde's own parser interpret the attributes. It panics on any
+//! construct that it cannot describe.
 
 use std::collections::BTreeMap;
 
@@ -27,13 +27,13 @@ pub(super) struct Schemas {
 pub(super) struct Property {
     pub(super) name: String,
     pub(super) description: String,
-    /// The schema of the value; for an `Option`, that of its contents.
+    /// The schema of the value, or of the inner type for an `Option`.
     pub(super) schema: Value,
     is_nullable: bool,
     is_required: bool,
 }
 
-/// A type's definition, and the file that has it.
+/// A type's definition, and the file that contains it.
 struct Definition {
     file: String,
     item: DeriveInput,
@@ -98,7 +98,7 @@ impl Schemas {
             .unwrap_or_else(|| self.find_in_crate(&self.crate_of_path(file, path), &name))
     }
 
-    /// The type that a path stands for if it is an alias, and the file that says so.
+    /// If `path` is a type alias, returns the file that defines it and the aliased type.
     fn find_alias(&self, file: &str, path: &syn::Path) -> Option<(String, Type)> {
         let name = last_name(path);
         let directory = self.crate_of_path(file, path);
@@ -112,7 +112,7 @@ impl Schemas {
         })
     }
 
-    /// The directory of the crate that a path in `file` leads into.
+    /// Returns the directory of the crate that a path in `file` refers to.
     fn crate_of_path(&self, file: &str, path: &syn::Path) -> String {
         let first = path.segments[0].ident.to_string();
         let items = syn::parse_file(&self.sources[file]).unwrap().items;
@@ -162,8 +162,8 @@ impl Schemas {
         Some(Definition { file, item })
     }
 
-    /// Adds a type's schema, and returns a `$ref` to it. A type of another crate than `routes` gets
-    /// that crate's name in front, because several crates have a `Status` or a `Role`.
+    /// Adds a type's schema and returns a `$ref` to it. Types from crates other than `routes` are
+    /// prefixed with the crate's name, because several crates have a `Status` or a `Role`.
     fn define(&mut self, definition: &Definition) -> Value {
         let name = match crate_of(&definition.file) {
             "routes" => definition.item.ident.to_string(),
@@ -378,8 +378,8 @@ fn documentation(attributes: &[Attribute]) -> String {
     markdown(&comment)
 }
 
-/// A doc comment for readers who do not use Rust: without its examples, its links to items and its
-/// line breaks.
+/// Converts a doc comment for readers who do not use Rust, by removing examples, intra-doc links
+/// and line breaks.
 pub(super) fn markdown(comment: &str) -> String {
     let prose = comment.split("```").next().unwrap_or_default();
     let lines: Vec<&str> = prose.trim().lines().map(str::trim).collect();

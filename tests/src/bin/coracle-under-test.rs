@@ -1,5 +1,5 @@
-//! The binary `coracle`, built beside the tests that run it. With `CORACLE_FEATURE_LEVEL` it takes
-//! itself for another version.
+//! The `coracle` binary, built alongside the tests that run it. With `CORACLE_FEATURE_LEVEL`, it
+//! acts as another version.
 
 fn main() -> std::process::ExitCode {
     match std::env::var("CORACLE_FEATURE_LEVEL")

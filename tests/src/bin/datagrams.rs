@@ -1,11 +1,11 @@
-//! Datagrams for the tests' containers. `serve PORT` echoes each one after the machine's name.
-//! `ask ADDRESS:PORT TEXT` sends until it gets an answer, and prints that.
+//! A UDP tool for the tests' containers. `serve PORT` echoes each datagram, prefixed with the
+//! machine's name. `ask ADDRESS:PORT TEXT` sends until it gets a reply, and prints that.
 
 use std::io::{self, Write as _};
 use std::net::{Ipv4Addr, UdpSocket};
 use std::time::Duration;
 
-/// How long an answer may take, and how often it is asked for.
+/// How long to wait for a reply, and how many times to ask.
 const PATIENCE: Duration = Duration::from_secs(1);
 const TRIES: usize = 5;
 
@@ -30,7 +30,7 @@ fn serve(port: u16) -> io::Result<()> {
     loop {
         let (length, from) = socket.recv_from(&mut buffer)?;
         let text = String::from_utf8_lossy(&buffer[..length]);
-        // A client that has left needs no answer.
+        // Ignore errors, because the client may have left.
         let _ = socket.send_to(format!("{}: {text}", name.trim()).as_bytes(), from);
     }
 }
@@ -43,7 +43,7 @@ fn ask(address: &str, text: &str) -> io::Result<()> {
     for _ in 0..TRIES {
         socket.send_to(text.as_bytes(), address)?;
         match socket.recv_from(&mut buffer) {
-            // An answer counts when it comes from where the question went.
+            // Only accept a reply from the address that was asked.
             Ok((length, from)) if from.to_string() == address => {
                 return writeln!(
                     io::stdout(),

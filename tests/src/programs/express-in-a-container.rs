@@ -26,7 +26,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 const PORT: u16 = 3000;
-/// How long the first request of a connection is waited for at the end.
+/// How long to wait for a connection's first request during shutdown.
 const FIRST_WAIT: Duration = Duration::from_secs(1);
 /// The account that the database was created with.
 const ACCOUNT: (&str, &str) = ("express", "correct-horse");
@@ -69,7 +69,7 @@ async fn main() -> ExitCode {
     }
 }
 
-/// A line of its log.
+/// Writes a line to the log.
 fn say(line: &str) {
     use std::io::Write as _;
     // Ignore a closed standard output.
@@ -89,7 +89,8 @@ async fn serve(version: &str) -> std::io::Result<()> {
             _ = asked_to_end.recv() => break,
         }
     }
-    // The kernel has accepted these; to close without a word would fail them.
+    // The kernel has already accepted these connections, so closing the listener would make them
+    // fail.
     let listener = listener.into_std()?;
     while let Ok((stream, _)) = listener.accept() {
         stream.set_nonblocking(true)?;
@@ -118,7 +119,7 @@ async fn connection(stream: TcpStream, version: Arc<str>, mut ending: watch::Rec
         _ = connection.as_mut() => return,
         _ = ending.wait_for(|ending| *ending) => {}
     }
-    // A client that has just connected is about to ask.
+    // A client that has just connected is about to send a request.
     let mut first = begun.subscribe();
     tokio::select! {
         _ = connection.as_mut() => return,

@@ -1,8 +1,8 @@
 //! A server that extends the API over TLS: a validating webhook at `/admit`, a conversion webhook
 //! at `/convert`, an aggregated API of fish, and an external metric.
 //!
-//! The variables `CERTIFICATE`, `KEY` and `FRONT_PROXY_CA` hold PEM. The one fish has the name of
-//! the user that asks.
+//! The environment variables `CERTIFICATE`, `KEY` and `FRONT_PROXY_CA` hold PEM data. The only fish
+//! is named after the requesting user.
 
 use std::convert::Infallible;
 use std::env::var;

@@ -1,11 +1,11 @@
-//! Ignores the tests that compile Rust to WebAssembly, where the toolchain lacks the targets.
+//! Ignores the tests that compile Rust to WebAssembly if the toolchain lacks the targets.
 //!
 //! libtest needs that decision at compile time. A build script in a tested crate would also run for
-//! the crate's users, so this crate has it.
+//! that crate's users, so it lives in this crate instead.
 
 use proc_macro::{Literal, TokenStream, TokenTree};
 
-/// The build script's reason to ignore the tests; empty where the targets are installed.
+/// The build script's reason for ignoring the tests, or empty if the targets are installed.
 const MISSING: &str = env!("WASM_TARGETS_MISSING");
 
 /// Marks a test that needs `wasm32-wasip1` or `wasm32-wasip2`. Put it above `#[test]`.
@@ -20,7 +20,7 @@ pub fn needs_wasm_targets(_arguments: TokenStream, test: TokenStream) -> TokenSt
         .collect()
 }
 
-/// Expands to the reason as a string literal, which is empty where the targets are installed.
+/// Expands to the reason as a string literal, which is empty if the targets are installed.
 #[proc_macro]
 pub fn wasm_targets_missing(_arguments: TokenStream) -> TokenStream {
     TokenTree::from(Literal::string(MISSING)).into()

@@ -1,30 +1,30 @@
-//! The annotations of a pod about calls of the functions that its components export.
+//! Pod annotations that configure calls to the functions that the pod's components export.
 
 use std::time::Duration;
 
 use crate::quantity::Quantity;
 
-/// Which instance a call gets: `per-call`, `pooled` or `shared` ([`InstanceReuse`]).
+/// Selects the instance that handles a call: `per-call`, `pooled` or `shared` ([`InstanceReuse`]).
 pub const INSTANCES: &str = "coracle.dev/call-instances";
-/// The longest time of one call, as in `500ms`: from a millisecond to an hour.
+/// The timeout for one call, such as `500ms`. It ranges from one millisecond to one hour.
 pub const TIMEOUT: &str = "coracle.dev/call-timeout";
-/// The most instructions of one call, as a quantity such as `50M`.
+/// The maximum number of instructions in one call, as a quantity such as `50M`.
 pub const FUEL: &str = "coracle.dev/call-fuel";
-/// The most bytes of memory of the instance that runs a call, as a quantity such as `32Mi`.
+/// The memory limit of the instance that runs a call, as a quantity such as `32Mi`.
 pub const MEMORY: &str = "coracle.dev/call-memory";
 
-/// The time of a call without [`TIMEOUT`].
+/// The timeout for a call if [`TIMEOUT`] is not set.
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(30);
 
-/// Which instance of its component a call gets.
+/// How component instances are reused between calls.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum InstanceReuse {
-    /// A new one, so no call sees what another has left.
+    /// Each call gets a new instance, so it never sees state from another call.
     #[default]
     PerCall,
-    /// An idle one of several.
+    /// Each call gets an idle instance from a pool.
     Pooled,
-    /// The only one. Calls take turns.
+    /// All calls share a single instance and run one at a time.
     Shared,
 }
 
@@ -35,9 +35,9 @@ pub struct CallSettings {
     pub reuse: InstanceReuse,
     /// The value of [`TIMEOUT`].
     pub timeout: Duration,
-    /// The value of [`FUEL`]; `None`: only the container's limits hold.
+    /// The value of [`FUEL`]. If `None`, only the container's limits apply.
     pub fuel: Option<u64>,
-    /// The value of [`MEMORY`] in bytes; `None`: only the container's limit holds.
+    /// The value of [`MEMORY`] in bytes. If `None`, only the container's limit applies.
     pub memory: Option<u64>,
 }
 
@@ -53,11 +53,11 @@ impl Default for CallSettings {
 }
 
 impl CallSettings {
-    /// Takes the value of an annotation. Annotations of other modules change nothing.
+    /// Applies the value of an annotation. Annotations from other modules are ignored.
     ///
     /// # Errors
     ///
-    /// The broken rule, as a validation message.
+    /// Returns a validation message if the value is invalid.
     pub fn set(&mut self, annotation: &str, value: &str) -> Result<(), &'static str> {
         let amount = || {
             let units = value

@@ -1,25 +1,26 @@
-//! How Nodes publish the WIT interfaces that their host program offers, and those that their images
+//! How Nodes publish the WIT interfaces that their host program provides and that their images
 //! import.
 
 use std::collections::BTreeMap;
 
 use crate::name;
 
-/// The prefix of the labels that [`label`] makes. Each has the value `true`.
+/// The prefix of the labels that [`label`] returns. Each label has the value `true`.
 pub const LABEL_PREFIX: &str = "interfaces.coracle.dev/";
-/// The annotation of a Node that has its [`ImageImports`] as JSON.
+/// The Node annotation that holds [`ImageImports`] as JSON.
 pub const IMAGE_IMPORTS: &str = "coracle.dev/image-imports";
-/// The most bytes of that annotation. All annotations of an object may have 256 KiB.
+/// The size limit of [`IMAGE_IMPORTS`]. An object's annotations are limited to 256 KiB in total.
 const IMAGE_IMPORTS_BYTES_MAX: usize = 64 << 10;
 
-/// The interfaces of host programs that images import, by the canonical name of the image.
+/// The host interfaces that each image imports, keyed by the image's canonical name.
 pub type ImageImports = BTreeMap<String, Vec<String>>;
 
-/// The label of a Node that offers an interface. Compatible versions have the same label, as
-/// wasmtime links them alike.
+/// Returns the label for a Node that provides an interface. Compatible versions share a label
+/// because wasmtime links them interchangeably.
 ///
-/// `acme:shop/stock@1.4.0` gives `interfaces.coracle.dev/acme.shop.stock.v1`. `None`: the name is
-/// not `NAMESPACE:PACKAGE/INTERFACE[@VERSION]`, or the label's name would exceed 63 characters.
+/// For example, `acme:shop/stock@1.4.0` gives `interfaces.coracle.dev/acme.shop.stock.v1`. Returns
+/// `None` if the name is not `NAMESPACE:PACKAGE/INTERFACE[@VERSION]`, or if the label's name would
+/// exceed 63 characters.
 pub fn label(interface: &str) -> Option<String> {
     let (path, version) = interface
         .split_once('@')
@@ -37,9 +38,10 @@ pub fn label(interface: &str) -> Option<String> {
         .then_some(label)
 }
 
-/// The part of a semantic version that compatible versions share: up to the first number that is
-/// not zero. A prerelease is only itself.
+/// Returns the part of a semantic version that compatible versions share, which ends at the first
+/// nonzero number. A prerelease is compatible only with itself.
 pub fn compatible_part(version: &str) -> Option<&str> {
+    // Build metadata does not affect compatibility.
     let version = version.split('+').next()?;
     let numbers: Vec<&str> = version.split('-').next()?.split('.').collect();
     let [major, minor, _] = numbers[..] else {
@@ -56,8 +58,8 @@ pub fn compatible_part(version: &str) -> Option<&str> {
         })
 }
 
-/// The value of [`IMAGE_IMPORTS`], without the images that exceed its bound. `None`: no image is
-/// left.
+/// Returns the value of [`IMAGE_IMPORTS`], omitting images that would exceed its size limit.
+/// Returns `None` if no image remains.
 pub fn annotation(imports: &ImageImports) -> Option<String> {
     let mut room = IMAGE_IMPORTS_BYTES_MAX;
     let fits = |entry: &(&String, &Vec<String>)| {

@@ -1,24 +1,24 @@
-//! The annotations of a pod about the outgoing connections of its WebAssembly guests, and about
-//! their key-value store.
+//! Pod annotations that configure the outgoing connections and the key-value store of WebAssembly
+//! guests.
 
 use std::net::IpAddr;
 
 use crate::resources::{CONFIG_MAPS, SECRETS};
 use crate::{ObjectKey, name};
 
-/// The only hosts that the pod's guests may call. [`AllowedHosts::parse`] reads it.
+/// The only hosts that the pod's guests may call. Parsed by [`AllowedHosts::parse`].
 pub const ALLOWED_HOSTS: &str = "coracle.dev/allowed-hosts";
-/// The objects whose `ca.crt` has further authorities for HTTPS requests. [`authorities`] reads it.
+/// The objects whose `ca.crt` holds additional CAs for HTTPS requests. Parsed by [`authorities`].
 pub const AUTHORITIES: &str = "coracle.dev/tls-authorities";
-/// The name of the Secret whose `tls.crt` and `tls.key` the node shows to HTTPS servers.
+/// The name of the Secret whose `tls.crt` and `tls.key` the node presents to HTTPS servers.
 pub const CLIENT_CERTIFICATE: &str = "coracle.dev/tls-client-certificate";
-/// The name of the Secret whose `url` names a Valkey or Redis server. That server then keeps the
-/// guests' keys.
+/// The name of the Secret whose `url` points to the Valkey or Redis server that stores the guests'
+/// keys.
 pub const KEY_VALUE_SERVER: &str = "coracle.dev/key-value-server";
 /// The scope of the guests' keys. Pods of one ServiceAccount share keys if they have the same
 /// scope, which may be empty.
 pub const KEY_VALUE_SCOPE: &str = "coracle.dev/key-value-scope";
-/// All five. They are fixed when the pod is created.
+/// All annotations in this module. They cannot change after the pod is created.
 pub const ANNOTATIONS: [&str; 5] = [
     ALLOWED_HOSTS,
     AUTHORITIES,
@@ -27,16 +27,16 @@ pub const ANNOTATIONS: [&str; 5] = [
     KEY_VALUE_SCOPE,
 ];
 
-/// The most entries of [`ALLOWED_HOSTS`]. Each request is compared with all of them.
+/// The maximum number of entries in [`ALLOWED_HOSTS`]. Each request is compared with all of them.
 const HOSTS_MAX: usize = 256;
-/// The most entries of [`AUTHORITIES`]. Each new connection reads all of them.
+/// The maximum number of entries in [`AUTHORITIES`]. Each new connection reads all of them.
 const AUTHORITIES_MAX: usize = 8;
 
-/// Checks the value of an annotation. Annotations of other modules always pass.
+/// Validates the value of an annotation. Annotations from other modules always pass.
 ///
 /// # Errors
 ///
-/// The broken rule, as a validation message.
+/// Returns a validation message if the value is invalid.
 pub fn check(annotation: &str, value: &str) -> Result<(), String> {
     match annotation {
         ALLOWED_HOSTS => AllowedHosts::parse(value).map(drop),
@@ -51,12 +51,12 @@ pub fn check(annotation: &str, value: &str) -> Result<(), String> {
     }
 }
 
-/// Reads the value of [`AUTHORITIES`]: `configmap/NAME` or `secret/NAME` in the pod's namespace,
-/// with commas between them.
+/// Parses the value of [`AUTHORITIES`]: a comma-separated list of `configmap/NAME` or `secret/NAME`
+/// in the pod's namespace.
 ///
 /// # Errors
 ///
-/// The broken rule, as a validation message.
+/// Returns a validation message if the list is malformed or too long.
 pub fn authorities(namespace: &str, text: &str) -> Result<Vec<ObjectKey>, String> {
     list(
         text,
@@ -125,26 +125,26 @@ enum Host {
     Any,
     Address(IpAddr),
     Name(String),
-    /// The names below a domain. The text begins with a dot.
+    /// Any subdomain of a domain. The string starts with a dot.
     Below(String),
 }
 
 impl AllowedHosts {
-    /// Reads entries of the form `[http://|https://]HOST[:PORT]` with commas between them. The
-    /// empty text allows no host.
+    /// Parses a comma-separated list of `[http://|https://]HOST[:PORT]`. An empty string allows no
+    /// hosts.
     ///
     /// `HOST` is a name, `*.DOMAIN`, an address, or `*`. A scheme implies its default port, and the
-    /// port `*` means all.
+    /// port `*` matches any port.
     ///
     /// # Errors
     ///
-    /// The broken rule, as a validation message.
+    /// Returns a validation message if the list is malformed or too long.
     pub fn parse(text: &str) -> Result<Self, String> {
         let form = "[http://|https://]HOST[:PORT], where HOST is a name, *.DOMAIN, an address or *";
         list(text, HOSTS_MAX, form, Entry::parse).map(Self)
     }
 
-    /// Whether a guest may call a name or an address, as the guest wrote it.
+    /// Whether a guest may call `host`, which is the name or address as the guest wrote it.
     pub fn allow(&self, transport: Transport, host: &str, port: u16) -> bool {
         self.naming(host).any(|entry| {
             entry.transport.is_none_or(|own| own == transport)
@@ -152,7 +152,7 @@ impl AllowedHosts {
         })
     }
 
-    /// Whether a guest may look a name up for a socket. A lookup could otherwise carry data to any
+    /// Whether a guest may resolve a name for a socket. Unrestricted lookups could leak data to any
     /// name server.
     pub fn allow_lookup(&self, name: &str) -> bool {
         self.naming(name).any(|entry| entry.transport.is_none())
@@ -165,6 +165,7 @@ impl AllowedHosts {
             Host::Any => true,
             Host::Address(own) => address == Some(*own),
             Host::Name(own) => name == *own,
+            // An IP address must not match a wildcard such as `*.0.0.1`.
             Host::Below(domain) => address.is_none() && name.ends_with(domain),
         })
     }
@@ -181,7 +182,7 @@ impl Entry {
         };
         let (host, port) = match rest.rsplit_once(':').filter(|_| !rest.ends_with(']')) {
             None => (rest, default_port),
-            // Without brackets the end of an IPv6 address looks like a port.
+            // Without brackets, the last group of an IPv6 address looks like a port.
             Some((host, _)) if host.contains(':') && !host.ends_with(']') => return None,
             Some((host, "*")) => (host, None),
             Some((host, port)) => (host, Some(port.parse().ok().filter(|port| *port != 0)?)),
@@ -206,6 +207,7 @@ fn address(host: &str) -> Option<IpAddr> {
         .strip_prefix('[')
         .and_then(|host| host.strip_suffix(']'))
         .unwrap_or(host);
+    // Canonicalize so that an IPv4-mapped IPv6 address equals its IPv4 form.
     bare.parse()
         .ok()
         .map(|address: IpAddr| address.to_canonical())

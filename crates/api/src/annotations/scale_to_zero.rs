@@ -1,5 +1,4 @@
-//! A Deployment that stops while no client calls it: its annotations, and the patch that stops or
-//! starts it.
+//! Annotations and patches for Deployments that scale to zero while no client connects to them.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -9,22 +8,22 @@ use serde_json::{Value, json};
 
 use crate::{Object, ObjectKey, Uid};
 
-/// The name in Events, managed fields and the user.
+/// The controller's name in Events, in managed fields and as a user.
 pub const COMPONENT: &str = "scale-to-zero";
-/// The path at which the leader's driver answers its controller with [`IdleTimes`]. Clients cannot
+/// The path at which the leader's driver serves [`IdleTimes`] to its controller. Clients cannot
 /// read it.
 pub const IDLE_TIMES_PATH: &str = "/coracle/v1/idle-times";
-/// The user's annotation: the time without a connection after which the Deployment stops.
-/// [`idle_time`] reads it.
+/// The annotation in which the user sets how long a Deployment may go without a connection before
+/// it stops. Parsed by [`idle_time`].
 pub const ANNOTATION: &str = "coracle.dev/scale-to-zero";
 /// Coracle's annotation on a stopped Deployment: the replicas that the next connection restores.
 pub const STOPPED_REPLICAS: &str = "coracle.dev/stopped-replicas";
 
-/// Reads the value of [`ANNOTATION`].
+/// Parses the value of [`ANNOTATION`].
 ///
 /// # Errors
 ///
-/// The rule, as a validation message, for any text but a duration from one second to one day.
+/// Returns a validation message unless the value is a duration from one second to one day.
 pub fn idle_time(text: &str) -> Result<Duration, &'static str> {
     let time = text
         .parse::<jiff::SignedDuration>()
@@ -34,33 +33,34 @@ pub fn idle_time(text: &str) -> Result<Duration, &'static str> {
         .ok_or("must be a duration from 1s to 24h, such as 30s or 5m")
 }
 
-/// By namespace and name, the time since a Service's last connection on any member. A Service
-/// without calls is absent.
+/// The time since each Service's last connection on any member, keyed by namespace and name.
+/// Services that have had no connections are absent.
 pub type IdleTimes = BTreeMap<String, BTreeMap<String, Duration>>;
 
-/// An annotated Deployment.
+/// A Deployment that has opted in to scaling to zero.
 #[derive(Debug)]
 pub struct Scaled {
-    /// Its key.
+    /// The key that identifies the Deployment in the store.
     pub key: ObjectKey,
-    /// Its uid.
+    /// The UID, which tells this Deployment from a later one with the same name.
     pub uid: Uid,
-    /// The time without a connection after which it stops.
+    /// How long the Deployment may go without a connection before it stops.
     pub idle_time: Duration,
-    /// `spec.replicas`; 0 while it is stopped.
+    /// The value of `spec.replicas`, which is 0 while the Deployment is stopped.
     pub replicas: i64,
-    /// The replicas after a start: 1 or more.
+    /// The number of replicas to restore on a start. It is at least 1.
     pub stopped_replicas: i32,
-    /// Whether it is stopped, or more of its pods will become ready.
+    /// Whether the Deployment is stopped, or has more pods that will become ready.
     pub expects_pods: bool,
     generation: i64,
     pod_labels: Value,
 }
 
 impl Scaled {
-    /// `None` for a Deployment that is being deleted, or not annotated.
+    /// Reads a Deployment. Returns `None` if it is being deleted or is not annotated.
     pub fn of(object: &Object) -> Option<Self> {
-        // Few Deployments have the annotation, and connections wait while this function decodes.
+        // Search the raw metadata first: few Deployments have the annotation, and connections wait
+        // while this function decodes.
         let is_live = object.metadata().deletion_timestamp.is_none();
         str::from_utf8(object.metadata_json())
             .ok()
@@ -94,8 +94,8 @@ impl Scaled {
             && object.metadata().generation == self.generation
     }
 
-    /// Whether a Service of its namespace selects its pods. A headless one does not count: its
-    /// clients connect to the pods directly.
+    /// Whether a Service in the same namespace selects the Deployment's pods. A headless Service
+    /// does not count, because its clients connect to the pods directly.
     pub fn is_behind(&self, service: &Value) -> bool {
         let selector = service["spec"]["selector"]
             .as_object()
@@ -109,8 +109,8 @@ impl Scaled {
             .is_some_and(|address| address.parse::<IpAddr>().is_ok())
     }
 
-    /// The JSON patch that sets the replicas. It fails if the spec or the annotations have changed,
-    /// but not for a new status.
+    /// Returns the JSON patch that sets the replicas. The patch fails if the spec or the
+    /// annotations have changed, but not if only the status has.
     pub fn patch(&self, replicas: i32) -> Value {
         let note = format!(
             "/metadata/annotations/{}",
@@ -120,7 +120,7 @@ impl Scaled {
             json!({"op": "test", "path": "/metadata/uid", "value": self.uid.as_str()}),
             json!({"op": "test", "path": "/metadata/generation", "value": self.generation}),
             json!({"op": "add", "path": "/spec/replicas", "value": replicas}),
-            // A start adds the note, too: the removal of an absent field would fail.
+            // Add the annotation even on a start, because removing an absent field would fail.
             json!({"op": "add", "path": note, "value": self.replicas.to_string()}),
         ];
         patch.extend((replicas > 0).then(|| json!({"op": "remove", "path": note})));

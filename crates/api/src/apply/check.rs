@@ -1,4 +1,4 @@
-//! Whether an applied configuration fits the schema; the texts are those of Kubernetes'
+//! Checks an applied configuration against the schema. The messages match those of Kubernetes'
 //! structured-merge-diff.
 
 use std::collections::BTreeSet;
@@ -14,9 +14,8 @@ use crate::schema::{Schema, Shape};
 /// A mismatch with the schema, and its path.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Misfit {
-    /// The path, as messages show it.
+    /// The path as it appears in messages.
     path: String,
-    /// The description of the mismatch.
     message: String,
 }
 
@@ -34,8 +33,8 @@ impl fmt::Display for Misfit {
     }
 }
 
-/// Everything that does not fit; nothing is looked for behind a field that is not declared, nor
-/// behind an item without keys.
+/// Returns all mismatches with the schema. Checking a map stops at an undeclared field, and
+/// checking a list stops at an item without keys.
 pub(super) fn check(schema: &Schema, spec: Spec<'_>, value: &Value) -> Vec<Misfit> {
     let mut checker = Checker {
         schema,
@@ -51,7 +50,7 @@ struct Checker<'s> {
     schema: &'s Schema,
     path: Vec<PathElement>,
     misfits: Vec<Misfit>,
-    /// The bytes of the texts in `misfits`.
+    /// The total size of the strings in `misfits`.
     bytes: usize,
 }
 
@@ -76,6 +75,7 @@ impl<'s> Checker<'s> {
             (_, Value::Null) | (Shape::Any, _) => {}
             (Shape::Object(id), Value::Object(map)) => {
                 let t = self.schema.get(*id);
+                // A type that declares no fields at all accepts any content.
                 if !t.fields.is_empty() || t.additional.is_some() {
                     self.fields(Parts::Fields(t), map);
                 }
@@ -157,7 +157,7 @@ impl<'s> Checker<'s> {
     }
 }
 
-/// How Go prints the wrapper that the library keeps a value in.
+/// Formats a value as Go prints structured-merge-diff's wrapper around it.
 fn go_value(value: &Value) -> String {
     format!("&{{{}}}", go_print(value))
 }

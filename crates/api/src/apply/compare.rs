@@ -9,7 +9,8 @@ use super::path::PathElement;
 use super::typed::{Parts, Spec, elements};
 use crate::schema::{Field, Schema, Shape};
 
-/// The paths that differ. Added and modified paths are one set: every rule treats them alike.
+/// The paths that differ. Added and modified paths share a set because every rule treats them
+/// alike.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Comparison {
     pub(super) changed: FieldSet,
@@ -28,7 +29,7 @@ static ZERO: LazyLock<Value> = LazyLock::new(|| Value::from(0));
 static NULL: Value = Value::Null;
 static FALSE: Value = Value::Bool(false);
 
-/// Compares two objects; an absent one counts as an object with nothing in it.
+/// Compares two objects. An absent object counts as empty.
 pub(super) fn compare(
     schema: &Schema,
     spec: Spec<'_>,
@@ -38,7 +39,7 @@ pub(super) fn compare(
     difference(schema, spec, Some(old.unwrap_or(&EMPTY)), Some(new)).under
 }
 
-/// The differences at one place and under it.
+/// The differences at one path and below it.
 #[derive(Default)]
 struct Difference {
     changed: bool,
@@ -119,7 +120,7 @@ fn difference(
     out
 }
 
-/// An object became something else, or the reverse, where no schema gives the type.
+/// Compares two schemaless values of which exactly one is an object.
 fn replaced(schema: &Schema, spec: Spec<'_>, old: &Value, new: &Value) -> Difference {
     let gone = difference(schema, spec, Some(old), None).under.removed;
     let come = difference(schema, spec, None, Some(new)).under.changed;
@@ -142,8 +143,8 @@ fn maps(
     let mut out = Difference::default();
     let mut part = |name: &String, old_value: Option<&Value>, new_value: Option<&Value>| {
         let child = parts.child(name);
-        // Each level repeats this comparison, so only declared fields get it: their depth is the
-        // schema's.
+        // Every level repeats this deep comparison, so use the shortcut only for declared fields,
+        // whose depth the schema limits.
         if child.field.is_some() && old_value == new_value {
             return;
         }
@@ -183,8 +184,8 @@ fn implied(field: &Field) -> Option<&'static Value> {
     }
 }
 
-/// Compares the items of two lists that are sorted by key. Items given twice are compared as a
-/// whole.
+/// Compares the items of two lists that are sorted by key. Items with the same key are compared as
+/// one group.
 fn lists(
     schema: &Schema,
     parts: Parts<'_>,
@@ -219,6 +220,8 @@ fn lists(
                     .eq(new_group.iter().map(|(_, value)| value)),
                 ..Difference::default()
             },
+            // Duplicates are not matched with a single item: the old side counts as removed and the
+            // new side as added.
             ([_, _, ..], rest) => {
                 let mut now = rest
                     .first()
@@ -241,7 +244,7 @@ fn lists(
     out
 }
 
-/// The leading items that this element stands for.
+/// Removes and returns the leading items whose key is `element`.
 fn take_group<'a, 'v>(
     items: &mut &'a [(PathElement, &'v Value)],
     element: &PathElement,

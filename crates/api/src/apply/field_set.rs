@@ -1,7 +1,7 @@
 //! A set of paths into an object, as a trie, and its JSON form FieldsV1.
 //!
-//! A path is in the set when the last node of it is a member. An inner node may be one too (`.` in
-//! FieldsV1), or only lead further.
+//! A path is in the set if its last node is a member. An inner node may also be a member (`.` in
+//! FieldsV1), or may only lead to other members.
 
 use std::cmp::Ordering;
 
@@ -10,19 +10,19 @@ use serde_json::{Map, Value};
 use super::path::PathElement;
 use crate::codec::canonical::write_text;
 
-/// FieldsV1 that does not read.
+/// An error from decoding malformed FieldsV1.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{text:?} is not a path element")]
 pub struct DecodeError {
-    /// The offending text.
+    /// The string that could not be decoded.
     pub text: String,
 }
 
-/// A set of paths. Equal sets are equal values: no node is kept that is neither a member nor leads
-/// to one.
+/// A set of paths. Every node is a member or leads to one, so equal sets have equal
+/// representations.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FieldSet {
-    /// In the order of their elements, each once.
+    /// Sorted by element, without duplicates.
     nodes: Vec<Node>,
 }
 
@@ -40,12 +40,12 @@ impl Node {
 }
 
 impl FieldSet {
-    /// No path.
+    /// Creates an empty set.
     pub const fn new() -> Self {
         Self { nodes: Vec::new() }
     }
 
-    /// The set of paths of field names.
+    /// Creates a set from paths that consist of field names.
     pub fn of_fields(paths: &[&[&str]]) -> Self {
         let mut set = Self::new();
         for path in paths {
@@ -60,12 +60,12 @@ impl FieldSet {
         set
     }
 
-    /// Whether no path is in it.
+    /// Whether the set contains no paths.
     pub fn is_empty(&self) -> bool {
         self.nodes.is_empty()
     }
 
-    /// Adds one element with its children; elements mostly come in order, which is the fast way.
+    /// Adds an element and its children. Adding in sorted order is the common case and the fastest.
     pub(super) fn add(&mut self, element: PathElement, member: bool, children: Self) {
         let node = Node {
             element,
@@ -100,7 +100,7 @@ impl FieldSet {
             .map(|index| &self.nodes[index])
     }
 
-    /// Whether the path of this one element is in the set, and its children.
+    /// Returns whether `element` is itself a member, along with its children.
     pub(super) fn under(&self, element: &PathElement) -> (bool, Option<&Self>) {
         self.find(element)
             .map_or((false, None), |node| (node.member, Some(&node.children)))
@@ -156,7 +156,7 @@ impl FieldSet {
         })
     }
 
-    /// The paths of this set that the other lacks. Children of the other's paths stay.
+    /// The paths in this set but not in `other`. Paths below those of `other` are kept.
     #[must_use]
     pub fn difference(&self, other: &Self) -> Self {
         let mut rest = self.clone();
@@ -191,7 +191,8 @@ impl FieldSet {
         self
     }
 
-    /// The shortest beginnings of this set's paths with which no path of the other begins.
+    /// Returns the shortest prefixes of this set's paths that are not a prefix of any path in
+    /// `other`.
     pub(super) fn branches_outside(&self, other: &Self) -> Self {
         self.filter(|node| match other.find(&node.element) {
             None => Some((true, Self::new())),
@@ -214,8 +215,9 @@ impl FieldSet {
         }
     }
 
-    /// The same set where every inner node is a member that `names` says so of; it is given the
-    /// elements from the root.
+    /// Returns a copy in which every node that `descend` selects is also a member. `descend`
+    /// receives the parent's context and the node's element, and also returns the context for the
+    /// children.
     pub(super) fn with_inner_members<C: Copy>(
         &self,
         context: C,
@@ -234,7 +236,7 @@ impl FieldSet {
         }
     }
 
-    /// Calls `each` with every path behind `prefix`, in the order of [`Self::paths`].
+    /// Calls `each` with every path appended to `prefix`, in the order of [`Self::paths`].
     pub(super) fn visit(
         &self,
         prefix: &mut Vec<PathElement>,
@@ -252,13 +254,14 @@ impl FieldSet {
         }
     }
 
-    /// FieldsV1.
+    /// Encodes the set as FieldsV1.
     pub fn to_json(&self) -> Value {
         Value::Object(self.encode(false))
     }
 
     fn encode(&self, itself: bool) -> Map<String, Value> {
         let mut map = Map::new();
+        // An empty object already marks a member, so only members with children need `.`.
         if itself && !self.is_empty() {
             map.insert(".".to_owned(), Value::Object(Map::new()));
         }
@@ -271,7 +274,7 @@ impl FieldSet {
         map
     }
 
-    /// The canonical text of [`Self::to_json`].
+    /// Serializes [`Self::to_json`] as canonical JSON.
     pub(super) fn to_text(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(1024);
         self.write(false, &mut out);
@@ -286,7 +289,8 @@ impl FieldSet {
         if itself {
             out.extend_from_slice(br#"".":{},"#);
         }
-        // Fields sort before all other elements, and among themselves as their texts do.
+        // Fields sort before all other elements. If the last element is a field, all of them are,
+        // and they are already in canonical order.
         if matches!(
             self.nodes.last(),
             Some(Node {
@@ -311,7 +315,7 @@ impl FieldSet {
             }
             return out.push(b'}');
         }
-        // Other elements sort by their values, and the canonical text by their bytes.
+        // Other elements are sorted by value, but canonical JSON sorts keys by their bytes.
         let mut named: Vec<(String, &Node)> = self
             .nodes
             .iter()
@@ -329,7 +333,7 @@ impl FieldSet {
         out.push(b'}');
     }
 
-    /// Reads FieldsV1; kinds of path elements that are not known are left out.
+    /// Decodes FieldsV1, skipping path elements of unknown kinds.
     pub fn from_json(value: &Value) -> Result<Self, DecodeError> {
         Self::decode(value).map(|(set, _)| set)
     }
@@ -350,6 +354,7 @@ impl FieldSet {
                 set.add(element, is_member, children);
             }
         }
+        // A leaf is a member even without `.`.
         member |= set.is_empty();
         Ok((set, member))
     }

@@ -1,8 +1,8 @@
-//! An apply in kubectl's place: it changes and removes what a client-side `kubectl apply` of the
-//! same configuration would.
+//! Server-side apply as a replacement for kubectl. It changes and removes the same fields as a
+//! client-side `kubectl apply` of the same configuration.
 //!
-//! Only the record of managed fields is prepared here. The ordinary apply does the rest, so the
-//! fields of other programs stay protected.
+//! This module only prepares the managed fields. The ordinary apply does the rest, so fields that
+//! other programs own stay protected.
 
 use serde_json::{Map, Value};
 
@@ -20,10 +20,10 @@ use crate::well_known::LAST_APPLIED_ANNOTATION;
 pub(super) struct Handover<'a> {
     schema: &'a Schema,
     spec: Spec<'a>,
-    /// As the client sent it.
+    /// The configuration as the client sent it.
     sent: &'a Value,
-    /// Without nulls, which ask for a removal, and without the annotation that an exported object
-    /// carries.
+    /// The configuration without nulls, which request a removal, and without the last-applied
+    /// annotation that an exported object carries.
     pub(super) config: Value,
 }
 
@@ -89,8 +89,8 @@ impl<'a> Handover<'a> {
     /// The fields that kubectl would remove unless the configuration sets them.
     fn inherited(&self, live: &Value, managed: &Managed, options: &ApplyOptions<'_>) -> FieldSet {
         let mut fields = displaced(self.schema, self.spec, live, &self.config, Keys::Merged);
-        // A null removes only what kubectl has set. Without the value that admission gave
-        // `storageClassName: null`, a second apply would fail.
+        // A null removes only what kubectl has set. Otherwise, a second apply of
+        // `storageClassName: null` would remove the value that admission filled in, and fail.
         let named = field_set(self.schema, self.spec, self.sent);
         for (_, entry) in managed
             .entries
@@ -124,16 +124,16 @@ impl<'a> Handover<'a> {
         let Some(metadata) = json::object_mut(&mut recorded, "metadata") else {
             return;
         };
-        // kubectl records these two even where the file omits them. Another text would count as a
-        // change.
+        // kubectl records these two fields even if the file omits them. A different annotation
+        // value would count as a change.
         json::default(metadata, "annotations", Map::new());
         json::restore(metadata, &object["metadata"], "namespace");
         last_applied::refresh(object, &recorded);
     }
 }
 
-/// Whether a field manager is a command of kubectl, such as `kubectl-edit`. `kubectl scale` goes by
-/// the program's name.
+/// Whether a field manager is a kubectl command, such as `kubectl-edit`. `kubectl scale` uses the
+/// name of the binary.
 fn is_kubectl(manager: &str) -> bool {
     manager
         .strip_prefix(KUBECTL)
@@ -160,8 +160,8 @@ enum Keys {
     Replaced,
 }
 
-/// The live fields that give way to an alternative in the configuration, such as the default
-/// `rollingUpdate` to `type: Recreate`.
+/// Returns the live fields that an alternative in the configuration replaces. For example,
+/// `type: Recreate` replaces the default `rollingUpdate`.
 fn displaced(
     schema: &Schema,
     spec: Spec<'_>,

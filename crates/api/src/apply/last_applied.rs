@@ -10,10 +10,10 @@ use crate::codec::canonical::write_canonical_json;
 use crate::schema::Schema;
 use crate::well_known::LAST_APPLIED_ANNOTATION;
 
-/// The manager that takes its own client-side past over.
+/// The manager that may take over the fields of earlier client-side applies.
 pub(super) const KUBECTL: &str = "kubectl";
 
-/// How large all annotations of an object may be together, in bytes.
+/// The limit on the total size of an object's annotations, in bytes.
 const ANNOTATIONS_SIZE_MAX: usize = 256 * 1024;
 
 fn annotation(object: &Value) -> Option<&str> {
@@ -25,7 +25,7 @@ fn annotation(object: &Value) -> Option<&str> {
         .filter(|text| !text.is_empty())
 }
 
-/// The configuration in the annotation; `None` without one, or if it is no JSON.
+/// Parses the configuration in the annotation. Returns `None` if it is absent or is not JSON.
 pub(super) fn configuration(live: &Value) -> Option<Value> {
     serde_json::from_str(annotation(live)?).ok()
 }
@@ -39,6 +39,7 @@ pub(super) fn unchanged_since(
     api_version: &str,
 ) -> Option<FieldSet> {
     let last = configuration(live)?;
+    // Paths in another version are not comparable with those of this request.
     if last.get("apiVersion").and_then(Value::as_str) != Some(api_version) {
         return None;
     }
@@ -50,8 +51,7 @@ pub(super) fn unchanged_since(
     )
 }
 
-/// Brings the annotation up to date, where the object has it; it is dropped if it would make the
-/// annotations too large.
+/// Updates the annotation if the object has it. Drops it if the annotations would become too large.
 pub(super) fn refresh(object: &mut Value, config: &Value) {
     if annotation(object).is_none() {
         return;
@@ -69,7 +69,8 @@ pub(super) fn refresh(object: &mut Value, config: &Value) {
     }
 }
 
-/// The configuration without the annotation, as `kubectl` writes it: sorted keys and a line feed.
+/// Serializes the configuration without the annotation as `kubectl` does, with sorted keys and a
+/// trailing newline.
 fn render(config: &Value) -> String {
     let mut config = config.clone();
     if let Some(annotations) = config

@@ -1,5 +1,5 @@
-//! `metadata.managedFields`: the owners of an object's fields, and their tracking for writes other
-//! than apply.
+//! Reads and writes `metadata.managedFields`, and tracks field ownership for writes other than
+//! apply.
 
 mod status;
 
@@ -16,16 +16,16 @@ use super::typed::Spec;
 use super::versions::{SamePaths, Versions};
 use crate::schema::{Schema, Shape, TypeId};
 
-/// How many `Update` entries an object keeps, as Kubernetes has it; older ones are thrown together.
+/// The number of `Update` entries that an object keeps, as in Kubernetes. Older entries are merged.
 pub const UPDATE_ENTRIES_MAX: usize = 10;
 
-/// The manager that older entries are thrown together under.
+/// The manager into which older entries are merged.
 const ANCIENT_CHANGES: &str = "ancient-changes";
 
-/// The manager of a write that names none.
+/// The manager of a write that does not specify one.
 const UNKNOWN: &str = "unknown";
 
-/// The fields without an owner: the server writes them, or they identify the object.
+/// Fields that never have an owner, because the server writes them or they identify the object.
 static UNOWNED: LazyLock<FieldSet> = LazyLock::new(|| {
     FieldSet::of_fields(&[
         &["apiVersion"],
@@ -43,52 +43,52 @@ static UNOWNED: LazyLock<FieldSet> = LazyLock::new(|| {
     ])
 });
 
-/// The fields that a write to the object itself cannot change where `/status` is a subresource.
+/// The fields that a write to the object itself cannot change if it has a `/status` subresource.
 static RESET_BY_MAIN: LazyLock<FieldSet> = LazyLock::new(|| FieldSet::of_fields(&[&["status"]]));
 
 /// The fields that a write to `/status` cannot change.
 static RESET_BY_STATUS: LazyLock<FieldSet> =
     LazyLock::new(|| FieldSet::of_fields(&[&["spec"], &["metadata", "labels"]]));
 
-/// Managed fields that are not of the form that Kubernetes writes.
+/// An error from decoding managed fields that are not in Kubernetes' format.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum DecodeError {
-    /// Neither `Apply` nor `Update`.
+    /// The operation is neither `Apply` nor `Update`.
     #[error("operation must be `Apply` or `Update`")]
     Operation,
-    /// No `apiVersion`.
+    /// The `apiVersion` is missing.
     #[error("apiVersion must not be empty")]
     ApiVersion,
-    /// Another type of fields than `FieldsV1`.
+    /// The `fieldsType` is not `FieldsV1`.
     #[error("invalid fieldsType {found:?} in managed fields entry {index}")]
     FieldsType {
         /// The actual value.
         found: String,
-        /// In which entry.
+        /// The index of the entry.
         index: usize,
     },
-    /// No type of fields.
+    /// The `fieldsType` is missing.
     #[error("missing fieldsType in managed fields entry {index}")]
     NoFieldsType {
-        /// In which entry.
+        /// The index of the entry.
         index: usize,
     },
-    /// Fields that do not read.
+    /// The `fieldsV1` value is malformed.
     #[error("error decoding set: {0}")]
     Fields(super::field_set::DecodeError),
 }
 
-/// How fields came to be owned.
+/// The kind of write through which a manager acquired its fields.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Operation {
-    /// By server-side apply.
+    /// A server-side apply.
     Apply,
-    /// By any other write.
+    /// Any other write.
     Update,
 }
 
-/// The identity of an entry. An applier has one entry a subresource, across all versions.
+/// The identity of an entry. An applier has one entry per subresource, across all versions.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Identity {
     pub(super) manager: String,
@@ -120,7 +120,7 @@ impl Identity {
     }
 }
 
-/// The manager as conflicts name it.
+/// Formats the manager as it appears in conflict messages.
 impl std::fmt::Display for Identity {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{:?}", self.manager)?;
@@ -144,27 +144,27 @@ pub(super) struct Entry {
 
 /// The paths that a write changed.
 pub(super) struct Changes {
-    /// In the version of the request.
+    /// The changes in the request's version.
     pub(super) own: Comparison,
-    /// In the versions whose paths differ, by `apiVersion`.
+    /// The changes in versions that have different paths, keyed by `apiVersion`.
     pub(super) elsewhere: BTreeMap<String, Comparison>,
 }
 
 impl Changes {
-    /// The paths in the version of an entry.
+    /// Returns the changes in the version that `entry` uses.
     pub(super) fn of(&self, entry: &Entry) -> &Comparison {
         self.elsewhere.get(&entry.api_version).unwrap_or(&self.own)
     }
 }
 
-/// The entries of an object.
+/// An object's decoded `metadata.managedFields`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Managed {
     pub(super) entries: BTreeMap<Identity, Entry>,
 }
 
 impl Managed {
-    /// Reads `metadata.managedFields`; an absent list holds no entry.
+    /// Decodes `metadata.managedFields`. An absent list counts as empty.
     pub(super) fn decode(list: Option<&Value>) -> Result<Self, DecodeError> {
         let mut entries = BTreeMap::new();
         for (index, value) in list
@@ -179,7 +179,8 @@ impl Managed {
         Ok(Self { entries })
     }
 
-    /// The value of `metadata.managedFields`: appliers first, then by time; `None` without entries.
+    /// Encodes `metadata.managedFields` with appliers first, then by time. Returns `None` if there
+    /// are no entries.
     fn encode(&self) -> Option<Value> {
         let mut entries: Vec<(&Identity, &Entry)> = self.entries.iter().collect();
         entries.sort_by_key(|&(identity, entry)| entry.rank(identity));
@@ -240,7 +241,7 @@ impl Managed {
         others.into_iter().filter_map(compare).collect()
     }
 
-    /// Counts a write that changed an object for a manager.
+    /// Records a write, making its manager the owner of the changed fields.
     fn update(&mut self, write: Changes, options: &UpdateOptions<'_>) {
         self.take(&write);
         let changed = write.own.changed;
@@ -263,7 +264,8 @@ impl Managed {
         self.throw_old_updates_together();
     }
 
-    /// Throws the oldest `Update` entries of a version together until there are few enough.
+    /// Merges the oldest `Update` entries of each version until at most [`UPDATE_ENTRIES_MAX`]
+    /// remain.
     fn throw_old_updates_together(&mut self) {
         if self.entries.len() <= UPDATE_ENTRIES_MAX {
             return;
@@ -279,6 +281,7 @@ impl Managed {
             if surplus == 0 {
                 return;
             }
+            // Only entries of the same version can be merged, so the first one waits for a second.
             let Some(first) = first_of_version.get(&identity.version) else {
                 first_of_version.insert(identity.version.clone(), identity);
                 continue;
@@ -326,6 +329,7 @@ impl Entry {
             None | Some(Value::Null) => FieldSet::new(),
             Some(fields) => FieldSet::from_json(fields).map_err(DecodeError::Fields)?,
         };
+        // Keep the stored manager as it is. `Identity::new` would turn an empty one into `unknown`.
         let identity = Identity {
             manager: text("manager").to_owned(),
             ..Identity::new("", operation, api_version, text("subresource"))
@@ -377,14 +381,14 @@ impl Entry {
     }
 }
 
-/// A write that is not an apply.
+/// The parameters of a write other than an apply.
 #[derive(Clone, Copy, Debug)]
 pub struct UpdateOptions<'a> {
-    /// The `fieldManager`, or the name from the user agent; empty counts as `unknown`.
+    /// The `fieldManager`, or the name from the user agent. An empty string counts as `unknown`.
     pub manager: &'a str,
     /// The `apiVersion` that the object is written in.
     pub api_version: &'a str,
-    /// The subresource that is written, empty for the object itself.
+    /// The subresource being written, or empty for the object itself.
     pub subresource: &'a str,
     /// The time of the write, which is recorded in whole seconds.
     pub time: Timestamp,
@@ -393,13 +397,13 @@ pub struct UpdateOptions<'a> {
     pub status_subresource: bool,
 }
 
-/// Gives `new` its `metadata.managedFields`. The manager gains the added and modified fields. Other
-/// managers lose the modified ones, and all lose the removed ones.
+/// Sets `metadata.managedFields` on `new`. The manager gains the added and modified fields. Other
+/// managers lose the modified fields, and all managers lose the removed ones.
 ///
-/// `live` is the old object, absent at a create. `new` is the object after defaulting and before
-/// admission, with the client's `managedFields`. An empty list, or one empty entry, resets the
-/// record. An existing object without a record gets none until its first apply. An invalid list
-/// counts as absent.
+/// `live` is the old object, or `None` on a create. `new` is the object after defaulting and before
+/// admission, with the client's `managedFields`. An empty list, or a single empty entry, resets the
+/// managed fields. An existing object without managed fields gets none until its first apply. An
+/// invalid list counts as absent.
 pub fn track_update(
     schema: &Schema,
     type_id: TypeId,
@@ -420,7 +424,8 @@ pub fn track_update_across(
     versions: &mut dyn Versions,
 ) {
     let before = live.and_then(managed_fields);
-    // A list that the client sent back unchanged needs no decoding.
+    // Ignore the client's list on a subresource. A list that the client sent back unchanged needs
+    // no decoding.
     let sent = take_managed_fields(new)
         .filter(|sent| options.subresource.is_empty() && Some(sent) != before);
     let comparison = compare_owned(
@@ -442,6 +447,7 @@ pub fn track_update_across(
         return set_managed_fields(new, before.cloned());
     }
     let mut managed = given.unwrap_or_else(|| Managed::decode(before).unwrap_or_default());
+    // An existing object without entries stays untracked until its first apply.
     if live.is_none() || !managed.entries.is_empty() {
         let elsewhere = live.map(|live| managed.compare_elsewhere([live, new], options, versions));
         let elsewhere = elsewhere.unwrap_or_default();
@@ -456,8 +462,8 @@ pub fn track_update_across(
     managed.write(new);
 }
 
-/// The entries of an object that has none yet and is applied to: everything in it belongs to one
-/// manager of the past.
+/// Creates the entries for an object's first apply if it has no managed fields. A single
+/// placeholder manager owns all existing fields.
 pub(super) fn synthetic(
     schema: &Schema,
     type_id: TypeId,
@@ -503,7 +509,7 @@ pub(super) fn compare_owned(
     }
 }
 
-/// The fields that a write through this path can never change.
+/// The fields that a write to this subresource can never change.
 pub(super) fn reset_fields(
     subresource: &str,
     status_subresource: bool,
@@ -520,7 +526,7 @@ pub(super) fn without_unowned(mut set: FieldSet) -> FieldSet {
     set
 }
 
-/// `[]` and `[{}]`.
+/// Whether the list is `[]` or `[{}]`, which is how a client resets the managed fields.
 fn is_reset(list: &Value) -> bool {
     let Value::Array(list) = list else {
         return false;
@@ -554,14 +560,14 @@ pub(super) fn set_managed_fields(object: &mut Value, list: Option<Value>) {
     };
 }
 
-/// Whether a write changes nothing but the times of managed fields (and the `resourceVersion`,
-/// which is the server's to set). If so, `new` gets the live object's managed fields, so that it is
-/// not written and clients see no new times.
+/// Whether a write changes only the timestamps of managed fields and the `resourceVersion`, which
+/// the server sets. If so, `new` gets the live object's managed fields, so that the write becomes a
+/// no-op and clients see no new timestamps.
 pub fn keep_times_if_unchanged(live: &Value, new: &mut Value) -> bool {
     let (Some(old), Some(now)) = (live.as_object(), new.as_object()) else {
         return live == new;
     };
-    // The metadata comes last, because comparing managed fields decodes them.
+    // Compare the metadata last, because that decodes the managed fields.
     let same_body = old.len() == now.len()
         && old.iter().all(|(name, value)| {
             now.get(name)

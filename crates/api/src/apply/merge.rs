@@ -1,4 +1,4 @@
-//! Lays an applied configuration over the live value.
+//! Merges an applied configuration into the live value.
 
 use std::collections::BTreeMap;
 
@@ -8,12 +8,12 @@ use super::path::PathElement;
 use super::typed::{Parts, Spec};
 use crate::schema::Schema;
 
-/// The live value with the configuration over it. A null stays for the decoder, which knows the
-/// zero value of its type. It leaves out a field, and keeps the entry of a map.
+/// Returns the live value with the configuration merged in. Nulls are left for the decoder, which
+/// knows each type's zero value. The decoder omits a null field but keeps a null map entry.
 ///
-/// Objects, maps, sets and keyed lists merge; everything else is the configuration's. Items that
-/// the configuration names stand in its order; the live value's own stay behind the item that they
-/// stood behind.
+/// Objects, maps, sets and keyed lists are merged. For anything else, the configuration wins. Items
+/// in the configuration appear in its order, and items that exist only in the live value stay after
+/// the item that they followed.
 pub(super) fn merge(
     schema: &Schema,
     spec: Spec<'_>,
@@ -41,8 +41,8 @@ pub(super) fn merge(
     }
 }
 
-/// An explicit null replaces a leaf and an empty value. It does not change a value with parts that
-/// merge.
+/// Merges an explicit null. It replaces a leaf or an empty value, but does not change a value with
+/// mergeable parts.
 fn nothing_given(schema: &Schema, spec: Spec<'_>, live: Option<&Value>) -> Value {
     let is_empty = |live: &Value| {
         live.as_object().is_some_and(Map::is_empty) || live.as_array().is_some_and(Vec::is_empty)
@@ -85,7 +85,8 @@ fn merge_lists(schema: &Schema, parts: Parts<'_>, live: &[Value], config: &[Valu
             .map(|item| parts.element(schema, item))
             .collect()
     };
-    // The configuration was checked before; a live list that cannot be told apart gives way to it.
+    // The configuration has already been checked. If the live items have no usable keys, the
+    // configuration replaces the list.
     let (Ok(live_keys), Ok(config_keys)) = (keys(live), keys(config)) else {
         return config.to_vec();
     };
@@ -102,6 +103,8 @@ fn merge_lists(schema: &Schema, parts: Parts<'_>, live: &[Value], config: &[Valu
         Parts::Items(_, spec) => merge(schema, spec, known.get(key).copied().flatten(), item),
         _ => item.clone(),
     };
+    // Walk both lists at once: `behind` is the live list and `ahead` is the configuration. `shared`
+    // yields the keys that occur in both, in the configuration's order.
     let mut out = Vec::with_capacity(live.len().max(config.len()));
     let mut shared = config_keys
         .iter()
@@ -112,15 +115,15 @@ fn merge_lists(schema: &Schema, parts: Parts<'_>, live: &[Value], config: &[Valu
     loop {
         match (behind.peek(), ahead.peek()) {
             (None, None) => return out,
-            // An item of the live value's own.
+            // An item that exists only in the live list keeps its position.
             (Some((key, item)), next)
                 if !given.contains_key(key) && next.is_none_or(|(next, _)| next != key) =>
             {
                 out.push((*item).clone());
                 behind.next();
             }
-            // The next item of both is another one than the live value has here, which moved and
-            // comes in its turn.
+            // The live item is not the next shared one, so it has moved. Skip it here, because the
+            // configuration places it.
             (Some((key, _)), Some((next, _)))
                 if key != next && shared.peek().is_some_and(|other| other != key) =>
             {

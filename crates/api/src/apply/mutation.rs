@@ -1,5 +1,5 @@
-//! The apply configuration of a MutatingAdmissionPolicy: the merge of apply, without managers and
-//! without removal.
+//! Merges the apply configuration of a MutatingAdmissionPolicy. This is server-side apply without
+//! managers or pruning.
 
 use serde_json::Value;
 
@@ -7,12 +7,13 @@ use super::typed::{Parts, Spec};
 use super::{check, merge, misfit_message};
 use crate::schema::{Schema, Shape, TypeId};
 
-/// The object that a policy's configuration makes of `live`.
+/// Returns `live` with a policy's configuration merged in.
 ///
 /// # Errors
 ///
-/// Kubernetes' text where the configuration does not fit the schema, or sets an atomic list, map or
-/// struct. The merge would replace such a value as a whole, and drop the client's part of it.
+/// Returns Kubernetes' message if the configuration does not match the schema, or sets an atomic
+/// list, map or struct. The merge would replace such a value as a whole and drop the client's part
+/// of it.
 pub fn mutate(
     schema: &Schema,
     type_id: TypeId,
@@ -39,7 +40,8 @@ pub fn mutate(
     Ok(merge::merge(schema, spec, Some(live), config))
 }
 
-/// Like Kubernetes, this search follows declared fields and items, and not the entries of a map.
+/// Collects the paths of atomic values. Like Kubernetes, it follows declared fields and list items,
+/// but not map entries.
 fn find_atomic(
     schema: &Schema,
     spec: Spec<'_>,

@@ -1,7 +1,6 @@
-//! The steps of a path into an object: a field's name, an item's keys, a set's value, an index; and
-//! their texts.
+//! The elements of a path into an object: a field name, an item's keys, a set value or an index.
 //!
-//! Two texts exist: FieldsV1's (`f:spec`, `k:{"name":"c"}`), which is stored, and the one in
+//! Each has two string forms: the stored FieldsV1 form (`f:spec`, `k:{"name":"c"}`) and the form in
 //! messages (`.spec`, `[name="c"]`).
 
 use std::cmp::Ordering;
@@ -12,17 +11,17 @@ use serde_json::{Map, Value};
 use super::field_set::DecodeError;
 use crate::codec::canonical::{write_text, write_value};
 
-/// A scalar that identifies an item. Whole numbers are one value however they were written, as JSON
-/// has them.
+/// A scalar that identifies an item. As in JSON, whole numbers are equal regardless of how they
+/// were written.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Scalar {
     /// A whole number.
     Integer(i64),
-    /// Another number.
+    /// Any other number.
     Float(Float),
-    /// A text.
+    /// A string.
     Text(String),
-    /// True or false.
+    /// A boolean.
     Bool(bool),
     /// Null.
     Null,
@@ -53,7 +52,7 @@ impl Ord for Float {
 }
 
 impl Scalar {
-    /// The scalar of a value; `None` for lists and objects.
+    /// Converts a JSON value. Returns `None` for lists and objects.
     pub fn of(value: &Value) -> Option<Self> {
         Some(match value {
             Value::Null => Self::Null,
@@ -61,7 +60,7 @@ impl Scalar {
             Value::String(text) => Self::Text(text.clone()),
             Value::Number(number) => match (number.as_i64(), number.as_f64()) {
                 (Some(whole), _) => Self::Integer(whole),
-                // Beyond 2^53 a float names no single whole number, so it stays one.
+                // Beyond 2^53, a float does not identify a single integer, so it stays a float.
                 (None, Some(float)) if float.fract() == 0.0 && float.abs() < 9e15 => {
                     Self::Integer(float as i64)
                 }
@@ -82,28 +81,28 @@ impl Scalar {
     }
 }
 
-/// The JSON text: messages quote the same way for every text that names an item.
+/// Formats the scalar as JSON, so that all messages quote item keys the same way.
 impl fmt::Display for Scalar {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(&self.to_value(), f)
     }
 }
 
-/// One step of a path. The order is that of FieldsV1: fields, keyed items, values, indexes.
+/// One element of a path. Elements sort as in FieldsV1: fields, keyed items, values, indexes.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum PathElement {
     /// A field of an object, or a key of a map.
     Field(String),
-    /// An item of a list, by its keys in the order of their names.
+    /// A list item, identified by its keys, which are sorted by name.
     Key(Vec<(String, Scalar)>),
     /// A member of a set.
     Value(Scalar),
-    /// An item of a list by its place.
+    /// A list item, identified by its position.
     Index(usize),
 }
 
 impl PathElement {
-    /// FieldsV1's text.
+    /// Encodes the element as a FieldsV1 key.
     pub fn encode(&self) -> String {
         match self {
             Self::Field(name) => {
@@ -131,7 +130,8 @@ impl PathElement {
         }
     }
 
-    /// Reads FieldsV1's text; `None` for a kind of step that is not known, which is skipped.
+    /// Decodes a FieldsV1 key. Returns `None` for an unknown kind of element, which the caller
+    /// skips.
     pub(super) fn decode(text: &str) -> Result<Option<Self>, DecodeError> {
         let error = || DecodeError {
             text: text.to_owned(),
@@ -145,6 +145,7 @@ impl PathElement {
                     .into_iter()
                     .map(|(name, value)| Some((name, Scalar::of(&value)?)));
                 let mut keys: Vec<_> = keys.collect::<Option<_>>().ok_or_else(error)?;
+                // Equality of keys must not depend on the order in which the JSON lists them.
                 keys.sort();
                 Self::Key(keys)
             }

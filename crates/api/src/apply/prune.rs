@@ -10,11 +10,12 @@ use super::typed::{Spec, field_set, with_named_fields, without};
 use super::versions::Versions;
 use crate::schema::{Schema, Shape};
 
-/// The merged object without the fields that were given up.
+/// Returns the merged object without the fields that the manager no longer applies.
 ///
-/// `last` has the fields of the manager's previous apply. `managed` has all owned fields, including
-/// the new configuration's. A struct goes with its last field, unless a manager owns the struct
-/// itself. A field that never had an owner stays as long as its parent.
+/// `last` holds the fields of the manager's previous apply. `managed` holds all owned fields,
+/// including those of the new configuration. A struct is removed with its last field, unless a
+/// manager owns the struct itself. A field that never had an owner stays as long as its parent
+/// does.
 pub(super) fn prune(
     schema: &Schema,
     spec: Spec<'_>,
@@ -22,6 +23,7 @@ pub(super) fn prune(
     last: &FieldSet,
     managed: &FieldSet,
 ) -> Value {
+    // Nothing is removed if every previously applied field still has an owner.
     if last.difference(managed).is_empty() {
         return merged;
     }
@@ -30,8 +32,8 @@ pub(super) fn prune(
     table.finish(&merged, &pruned, last)
 }
 
-/// [`prune`] where the managers used several versions. `managed` has their paths by `apiVersion`.
-/// `None` without a conversion.
+/// Like [`prune`], for managers that used several versions. `managed` holds their paths by
+/// `apiVersion`. Returns `None` if no conversion is available.
 pub(super) fn prune_across(
     merged: &Value,
     last: &Entry,
@@ -48,6 +50,7 @@ pub(super) fn prune_across(
         spec: Spec::of_type(&shape),
     };
     let mut pruned = table.remove(&whole, &last.fields);
+    // Paths are only valid in their own version, so convert before restoring each owner's fields.
     for (version, owned) in managed {
         let ((schema, shape), whole) = convert(merged, version)?;
         let other = Table {
@@ -61,7 +64,7 @@ pub(super) fn prune_across(
         &convert(&pruned, &last.api_version)?.1,
         &last.fields,
     );
-    // A conversion may lose fields, so an object that loses none by pruning is not converted back.
+    // A conversion may lose fields, so return the original if pruning removed nothing.
     if pruned == whole {
         Some(merged.clone())
     } else {

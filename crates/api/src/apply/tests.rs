@@ -1,4 +1,5 @@
-//! Server-side apply and ownership against the answers of a real API server, and rule by rule.
+//! Tests of server-side apply and field ownership, both against a real API server's responses and
+//! rule by rule.
 
 use serde_json::json;
 
@@ -8,7 +9,7 @@ use crate::schema::{Field, ListType, Type};
 mod apply_cases;
 mod update_cases;
 
-/// A real API server's answer, by the name of its file.
+/// Loads a recorded response of a real API server by file name.
 #[track_caller]
 fn recorded(name: &str) -> Value {
     let text = match name {
@@ -64,7 +65,7 @@ impl Kind {
         Self::builtin("core.v1", "v1", "Pod")
     }
 
-    /// A custom kind that says nothing of its spec, with a set and a keyed list beside it.
+    /// A custom kind with a schemaless spec, a set and a keyed list.
     fn custom() -> Self {
         let field = |name: &str, shape| Field {
             pointer: true,
@@ -172,7 +173,7 @@ impl Kind {
     }
 }
 
-/// The record without its constant members, one line a manager.
+/// Formats the managed fields with one line per manager, omitting the constant fields.
 fn record(object: &Value) -> Vec<String> {
     let entries = object["metadata"]["managedFields"]
         .as_array()
@@ -198,7 +199,6 @@ fn without_record(object: &Value) -> Value {
     object
 }
 
-/// A ConfigMap with this data.
 fn config_map(data: Value) -> Value {
     json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "ac", "namespace": "default"}, "data": data})
 }

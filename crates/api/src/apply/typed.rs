@@ -1,5 +1,5 @@
-//! Values seen through the schema: which parts are one value, which merge, and which keys identify
-//! list items.
+//! How the schema structures a value for apply: which parts are atomic, which merge, and which keys
+//! identify list items.
 
 use serde_json::Value;
 
@@ -7,7 +7,7 @@ use super::field_set::FieldSet;
 use super::path::{PathElement, Scalar};
 use crate::schema::{Field, ListType, Schema, Shape, Type};
 
-/// How the value at one place is seen: its shape, and its field's merge options.
+/// The shape of a value, together with the merge options of its field.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Spec<'s> {
     pub(super) shape: &'s Shape,
@@ -27,7 +27,7 @@ pub(super) enum Parts<'s> {
     Entries(Spec<'s>),
     /// The members of a set.
     Members,
-    /// The items of a list that are known by keys.
+    /// The items of a keyed list.
     Items(&'s [String], Spec<'s>),
 }
 
@@ -90,7 +90,7 @@ impl<'s> Spec<'s> {
 }
 
 impl<'s> Parts<'s> {
-    /// The part of this name.
+    /// Looks up a field or map entry by name.
     pub(super) fn child(self, name: &str) -> Child<'s> {
         match self {
             Parts::Fields(t) => match t.fields.get(name) {
@@ -117,7 +117,7 @@ impl<'s> Parts<'s> {
         }
     }
 
-    /// The key of an item in a set or keyed list, or why it has none.
+    /// Returns the key of an item in a set or keyed list, or a message that says why it has none.
     pub(super) fn element(self, schema: &Schema, item: &Value) -> Result<PathElement, String> {
         match self {
             Parts::Items(keys, spec) => keyed_element(schema, keys, spec, item),
@@ -140,7 +140,8 @@ impl<'s> Parts<'s> {
     }
 }
 
-/// An absent key counts with the schema's default, or not at all where it has none.
+/// Builds the key of a list item. An absent key field takes the schema's default, or is omitted if
+/// there is none.
 fn keyed_element(
     schema: &Schema,
     keys: &[String],
@@ -196,12 +197,12 @@ pub(super) fn elements<'v>(
     Some(out)
 }
 
-/// The paths of a value, which its author owns under apply.
+/// Returns the paths that a manager owns after applying `value`.
 pub(super) fn field_set(schema: &Schema, spec: Spec<'_>, value: &Value) -> FieldSet {
     owned(schema, spec, value).1
 }
 
-/// Whether the place itself is owned, and the owned paths under it.
+/// Returns whether the value itself is owned, and the owned paths below it.
 fn owned(schema: &Schema, spec: Spec<'_>, value: &Value) -> (bool, FieldSet) {
     let parts = spec.parts(schema, value);
     let mut set = FieldSet::new();
@@ -213,6 +214,8 @@ fn owned(schema: &Schema, spec: Spec<'_>, value: &Value) -> (bool, FieldSet) {
                 let (member, children) = owned(schema, child.spec, value);
                 let empty =
                     value.is_null() || value.as_object().is_some_and(serde_json::Map::is_empty);
+                // A declared, nonempty struct is owned only through its children. Empty values and
+                // map entries are owned in their own right.
                 set.add(
                     PathElement::Field(name.clone()),
                     member || empty || child.field.is_none(),
@@ -238,10 +241,10 @@ fn owned(schema: &Schema, spec: Spec<'_>, value: &Value) -> (bool, FieldSet) {
     (false, set)
 }
 
-/// The set where every field of a type that leads to a member is a member itself.
+/// Extends the set with every declared field that leads to a member.
 pub(super) fn with_named_fields(schema: &Schema, spec: Spec<'_>, set: &FieldSet) -> FieldSet {
-    // Without a value at hand, an undeclared part counts as an object, so that paths can lead on
-    // through it.
+    // There is no value to inspect, so treat undeclared parts as objects. That lets paths continue
+    // through them.
     let object = Value::Object(serde_json::Map::new());
     set.with_inner_members(spec, &|spec: Spec<'_>, element: &PathElement| match (
         spec.parts(schema, &object),
@@ -256,8 +259,8 @@ pub(super) fn with_named_fields(schema: &Schema, spec: Spec<'_>, set: &FieldSet)
     })
 }
 
-/// A value without the paths of a set. An object or a list that loses its last part stays, empty,
-/// unless the set has its own path.
+/// Returns `value` without the paths in `gone`. An object or list that loses its last part remains
+/// as an empty value, unless its own path is in the set.
 pub(super) fn without(schema: &Schema, spec: Spec<'_>, value: &Value, gone: &FieldSet) -> Value {
     let parts = spec.parts(schema, value);
     match (parts, value) {

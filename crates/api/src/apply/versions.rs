@@ -1,5 +1,5 @@
-//! Managers that wrote other versions of a kind. Their paths are valid only in their own version,
-//! so objects are converted to it.
+//! Conversion for managers that wrote other versions of a kind. A manager's paths are valid only in
+//! its own version, so objects are converted to that version.
 
 use std::sync::Arc;
 
@@ -9,10 +9,10 @@ use crate::schema::{Schema, TypeId};
 
 /// Converts objects between the versions of one kind.
 pub trait Versions {
-    /// The table and type of `api_version`, and the objects in that version, in their order and
-    /// without defaults. An object may be partial.
+    /// Converts objects to `api_version` without applying defaults. Returns that version's schema
+    /// and type, and the objects in their original order. An object may be partial.
     ///
-    /// With `None` the caller takes the paths of that version for paths of its own.
+    /// If this returns `None`, the caller assumes that both versions have the same paths.
     fn convert(
         &mut self,
         objects: &[&Value],

@@ -1,5 +1,5 @@
-//! APIServices: their condition, and the terms between the controllers and the sweep of aggregated
-//! API servers.
+//! APIServices: their condition, and the contract between the controllers and the sweep of
+//! aggregated API servers.
 
 use coracle_base::Timestamp;
 use serde_json::{Value, json};
@@ -9,19 +9,19 @@ use crate::Registry;
 /// The group of the metrics API. This server serves it, unless an available APIService takes it
 /// over.
 pub const METRICS_GROUP: &str = "metrics.k8s.io";
-/// The reason in the condition `Available` of an APIService without a Service.
+/// The reason in the `Available` condition of an APIService without a Service.
 pub const LOCAL_REASON: &str = "Local";
-/// The message in that condition.
+/// The message that accompanies [`LOCAL_REASON`].
 pub const LOCAL_MESSAGE: &str = "Local APIServices are always available";
 
-/// The condition of a terminating Namespace that the sweep writes. With the status `False`, no
-/// aggregated server has an object there.
+/// The condition that the sweep sets on a terminating Namespace. The status `False` means that no
+/// aggregated server has objects left in it.
 pub const CONTENT_REMAINING: &str = "NamespaceAggregatedContentRemaining";
 
-/// Whether an APIService leads to a server that may store objects.
+/// Whether an APIService points to a server that may store objects.
 ///
-/// The metrics APIs store none, so a broken metrics server holds up no deletion. Built-in groups
-/// stay with this server.
+/// The metrics APIs store nothing, so a broken metrics server does not block deletions. Built-in
+/// groups are always served locally.
 pub fn may_store(service: &Value) -> bool {
     let group = service["spec"]["group"].as_str().unwrap_or_default();
     service["spec"]["service"].is_object()

@@ -9,14 +9,14 @@ const HTTPS_PORT: u16 = 443;
 pub enum Endpoint {
     /// A Service of the cluster.
     Service {
-        /// Its namespace.
+        /// The Service's namespace.
         namespace: String,
-        /// Its name.
+        /// The Service's name.
         name: String,
-        /// One of its ports.
+        /// The Service port to connect to.
         port: u16,
     },
-    /// A host that the member's machine reaches.
+    /// A host that is reachable from the member's machine.
     Host {
         /// A DNS name or an IP address, without brackets.
         host: String,
@@ -50,7 +50,7 @@ impl Endpoint {
         }
     }
 
-    /// Host and port, as a URL and the `Host` header have them.
+    /// The host and port as they appear in a URL or the `Host` header.
     pub fn authority(&self) -> String {
         let name = self.server_name();
         let host = if name.contains(':') {

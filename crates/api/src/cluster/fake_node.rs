@@ -11,12 +11,13 @@ use crate::{Fields, Object};
 /// The annotation that marks a Node as fake. [`FakeState`] lists its values.
 pub const ANNOTATION: &str = "kwok.x-k8s.io/node";
 
-/// The state of a fake node. In neither state does it run programs or receive traffic.
+/// The state of a fake node. A fake node never runs workloads or receives traffic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FakeState {
-    /// A member sends its heartbeats, so it stays Ready.
+    /// A member sends heartbeats for the node, so it stays Ready.
     Running,
-    /// A test has silenced it. It still looks Ready until its grace period is over.
+    /// A test has stopped the node's heartbeats. The node appears Ready until its grace period
+    /// ends.
     Failed,
 }
 

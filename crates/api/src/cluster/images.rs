@@ -1,8 +1,8 @@
-//! What a cluster knows of images: the list of imported images with their copies, and what nodes
-//! learn from their pulls.
+//! The cluster's records of images: the list of imported images and their copies, and what nodes
+//! have learned from their pulls.
 //!
-//! The list is a stored resource of Coracle's own, as the member list is. It holds no contents:
-//! those are in the nodes' stores.
+//! Like the member list, the image list is one of Coracle's own stored resources. The image
+//! contents are kept separately, in the nodes' stores.
 
 use std::collections::BTreeMap;
 
@@ -12,14 +12,14 @@ use serde::{Deserialize, Serialize};
 use crate::codec::percent;
 use crate::{GroupResource, Object, ObjectKey};
 
-/// The resource of the list. Each object has a [`ClusterImage`] as its `spec`.
+/// The resource that stores the image list. Each object has a [`ClusterImage`] as its `spec`.
 pub const IMAGES: GroupResource = GroupResource::builtin("coracle.dev", "images");
-/// The annotation of a Node that has its [`ContainerImages`] as JSON.
+/// The Node annotation that holds [`ContainerImages`] as JSON.
 pub const CONTAINER_IMAGES: &str = "coracle.dev/container-images";
-/// The name in a Node's `status.runtimeHandlers` that stands for containers.
+/// The entry in a Node's `status.runtimeHandlers` that indicates support for containers.
 pub const CONTAINER_HANDLER: &str = "docker";
 
-/// The images that a node's pulls found to be containers, by canonical name.
+/// The images that turned out to be container images when a node pulled them, by canonical name.
 pub type ContainerImages = BTreeMap<String, Pulled>;
 
 /// The result of a node's pull of a container image.
@@ -36,18 +36,18 @@ pub enum Pulled {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ImageVersion {
-    /// The name as it was given.
+    /// The image name as the user wrote it.
     pub name: String,
-    /// The digest that users see: that of the program, or Docker's id.
+    /// The digest that users see: the digest of the WebAssembly program, or Docker's image ID.
     pub digest: String,
     /// The digest that every copy must have: that of the imported WebAssembly file, or of a
     /// container's layers and configuration.
     pub checksum: String,
-    /// Its size in bytes.
+    /// The image size in bytes.
     pub size: u64,
-    /// When it was imported (WebAssembly) or built (containers).
+    /// When the image was imported (WebAssembly) or built (containers).
     pub created: Timestamp,
-    /// The architecture of a container image, such as `arm64`; `None`: the image is WebAssembly.
+    /// The architecture of a container image, such as `arm64`, or `None` for WebAssembly.
     pub architecture: Option<String>,
 }
 
@@ -57,14 +57,14 @@ pub struct ImageVersion {
 pub struct ClusterImage {
     /// The current contents.
     pub version: ImageVersion,
-    /// When it was imported, built or removed. A node's own older image of this name does not
-    /// replace it.
+    /// When the image was imported, built or removed. An older image with the same name on a node
+    /// does not replace it.
     pub since: Timestamp,
-    /// Whether a node found it in its Engine, without an import.
+    /// Whether a node found the image in its Docker Engine, without an import.
     pub is_built: bool,
-    /// Whether it is removed. The entry stays until each node has removed its copy.
+    /// Whether the image has been removed. The entry stays until every node has removed its copy.
     pub is_removed: bool,
-    /// What each node last had under this name, by the node's name.
+    /// The copy that each node last had under this name, keyed by node name.
     pub copies: BTreeMap<String, ImageCopy>,
 }
 
@@ -72,9 +72,9 @@ pub struct ClusterImage {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ImageCopy {
-    /// Its [`ImageVersion::checksum`].
+    /// The [`ImageVersion::checksum`] of this copy.
     pub checksum: String,
-    /// Whether the Engine's user put it there. The node never removes such an image.
+    /// Whether the Docker Engine's user put the copy there. The node never removes such an image.
     pub is_users: bool,
 }
 
@@ -84,7 +84,7 @@ impl ClusterImage {
         ObjectKey::new(IMAGES, "", &percent::encode(canonical, "-._"))
     }
 
-    /// The canonical name in such a key.
+    /// Extracts the canonical name from a key that [`Self::key`] returned.
     pub fn name_in(key: &ObjectKey) -> String {
         percent::decode_text(&key.name).unwrap_or_default()
     }

@@ -20,10 +20,10 @@ use crate::{GroupResource, Quantity, storage};
 
 const OF_STORAGE_CLASS: &str = ".storageclass.storage.k8s.io/";
 const OF_DEVICE_CLASS: &str = ".deviceclass.resource.k8s.io/devices";
-/// A request for all devices counts as the most that one claim can get.
+/// The maximum number of devices per claim. A request for all devices counts as this many.
 const DEVICES_MAX: i64 = 32;
 
-/// The resource whose objects count against a name of `spec.hard`; `None` where no object does.
+/// Returns the resource whose objects count against a name in `spec.hard`, if there is one.
 pub fn resource_of(name: &str) -> Option<GroupResource> {
     let named = |name: &str| {
         let (resource, group) = name.split_once('.').unwrap_or((name, ""));
@@ -62,7 +62,7 @@ fn is_compute(name: &str) -> bool {
         )
 }
 
-/// A ResourceQuota, read once for each revision.
+/// A parsed ResourceQuota. Each revision is parsed once.
 #[derive(Debug, Deserialize)]
 #[serde(from = "Value")]
 pub struct Quota {
@@ -74,9 +74,9 @@ pub struct Quota {
 #[derive(Debug)]
 struct Scope {
     name: String,
-    /// `NotIn` or `DoesNotExist`.
+    /// Whether the operator is `NotIn` or `DoesNotExist`.
     negated: bool,
-    /// Empty for any value.
+    /// The values to match. An empty set matches any value.
     values: BTreeSet<String>,
 }
 
@@ -94,6 +94,7 @@ impl From<Value> for Quota {
             }
         }
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+        // `spec.scopes` lists bare names, while `scopeSelector` lists objects with a `scopeName`.
         let scope = |one: &Value| Scope {
             name: text(one.get("scopeName").unwrap_or(one)),
             negated: matches!(one["operator"].as_str(), Some("NotIn" | "DoesNotExist")),
@@ -127,18 +128,18 @@ impl Quota {
     }
 }
 
-/// The share of one object.
+/// The quota usage of one object.
 #[derive(Clone, Debug, Default)]
 pub struct Usage {
-    /// Its amounts, by the names of `spec.hard`.
+    /// The amounts used, keyed by the names in `spec.hard`.
     pub amounts: Amounts,
-    /// The scopes that apply to it, each with its value there.
+    /// The scopes that apply to the object, each with the object's value for that scope.
     scopes: Vec<(&'static str, Option<String>)>,
 }
 
 impl Usage {
-    /// The share of an object. Only pods, Services and the two kinds of claims are read; others
-    /// count as one.
+    /// Computes an object's usage. Only pods, Services, PersistentVolumeClaims and ResourceClaims
+    /// are inspected. Any other object just counts as one.
     pub fn of(resource: &GroupResource, object: &Value) -> Self {
         let mut usage = Self::default();
         usage.count(format!("count/{resource}"), 1);
@@ -186,6 +187,8 @@ impl Usage {
             "PriorityClass",
             spec["priorityClassName"].as_str().map(str::to_owned),
         ));
+        // A terminated pod still counts against `count/pods`, but not against `pods` or compute
+        // resources.
         if Pod(pod).is_terminal() {
             return;
         }
@@ -193,6 +196,7 @@ impl Usage {
         for list in ["requests", "limits"] {
             for (name, amount) in pod_total(spec, status, list) {
                 self.amounts.insert(format!("{list}.{name}"), amount);
+                // In a quota, a bare name such as `cpu` is a synonym for `requests.cpu`.
                 if list == "requests" && is_compute(&name) {
                     self.amounts.insert(name, amount);
                 }
@@ -242,6 +246,7 @@ impl Usage {
             .filter(|name| !name.is_empty());
         self.scopes
             .extend(named.map(|name| ("VolumeAttributesClass", Some(name.to_owned()))));
+        // Record the scope without a value, so that `NotIn` and `DoesNotExist` can match.
         if self.scopes.is_empty() {
             self.scopes.push(("VolumeAttributesClass", None));
         }
@@ -249,7 +254,7 @@ impl Usage {
 
     fn add_devices(&mut self, devices: &Value) {
         for request in list(&devices["requests"]) {
-            // Any of the alternatives may be chosen, so each class counts with its largest.
+            // Any of the alternatives may be chosen, so count the largest request for each class.
             let mut most = BTreeMap::<&str, i64>::new();
             for one in list(&request["firstAvailable"])
                 .iter()
@@ -279,8 +284,8 @@ fn crosses_namespaces(affinity: &Value) -> bool {
 /// The `requests` or `limits` of a whole pod: the peak of its containers or its own
 /// `spec.resources`, plus its overhead.
 ///
-/// During a resize a container or pod counts with the larger of its spec and its status. Pass null
-/// as `status` for the spec alone.
+/// During a resize, a container or pod counts with the larger of its spec and its status. Pass null
+/// as `status` to use only the spec.
 pub fn pod_total(spec: &Value, status: &Value, list: &str) -> Amounts {
     let spec = PodSpec(spec);
     let status = PodStatus(status);
@@ -306,8 +311,10 @@ pub fn pod_total(spec: &Value, status: &Value, list: &str) -> Amounts {
             ),
         )
     });
+    // Pod-level resources replace the containers' total instead of adding to it.
     total.extend(larger(spec.resources(), status.resources()));
     for (name, overhead) in amounts(spec.overhead()) {
+        // A resource without a limit stays unlimited, so overhead only adds to existing limits.
         if list == "requests" || total.contains_key(&name) {
             let sum = total.entry(name).or_default();
             *sum = sum.plus(overhead);

@@ -1,8 +1,8 @@
-//! The cluster-wide settings: one object of a resource of Coracle's own, replicated like everything
-//! else.
+//! The cluster-wide settings. They are a single object of one of Coracle's own resources,
+//! replicated like any other.
 //!
-//! kube-apiserver and kube-controller-manager have flags for these; here every member uses the same
-//! values.
+//! kube-apiserver and kube-controller-manager use flags for these settings. In Coracle, every
+//! member uses the same values.
 
 use std::time::Duration;
 
@@ -11,20 +11,21 @@ use serde_json::{Value, json};
 
 use crate::{GroupResource, ObjectKey};
 
-/// The resource.
+/// The resource that stores the settings.
 pub const SETTINGS: GroupResource = GroupResource::builtin("coracle.dev", "settings");
-/// The resource of the record that the members keep about themselves.
+/// The resource that stores the members' record of the cluster.
 pub const CLUSTERS: GroupResource = GroupResource::builtin("coracle.dev", "clusters");
-/// The only object of each of the two.
+/// The name of the only object in [`SETTINGS`] and in [`CLUSTERS`].
 pub const NAME: &str = "cluster";
-/// The smallest quota of the store. It leaves room beside the objects of a new cluster.
+/// The minimum store quota. It leaves some room beyond the objects of a new cluster.
 const STORE_QUOTA_MIN: u64 = 4 << 20;
-/// The number of a node's heartbeats within its grace period.
+/// The minimum number of heartbeats that a node sends per grace period.
 const HEARTBEATS_PER_GRACE: u32 = 4;
-/// The heartbeat interval, if the grace period allows it: kubelets renew their Lease as often.
+/// The heartbeat interval, unless the grace period requires a shorter one. Kubelets renew their
+/// Lease at the same rate.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 
-/// A level of Kubernetes' Pod Security Standards. A later level allows less.
+/// A level of Kubernetes' Pod Security Standards, ordered from least to most restrictive.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum PodSecurityLevel {
@@ -33,7 +34,7 @@ pub enum PodSecurityLevel {
     Privileged,
     /// No access to the node: no `hostPath`, host port, host namespace or privileged container.
     Baseline,
-    /// As `Baseline`, and containers run without root and without capabilities.
+    /// Like `Baseline`, but containers must also run as non-root and without capabilities.
     Restricted,
 }
 
@@ -63,29 +64,32 @@ impl std::str::FromStr for PodSecurityLevel {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct ClusterSettings {
-    /// How many seconds a node may be silent before it counts as gone, 2 to 3,600
-    /// (`--node-monitor-grace-period` of kube-controller-manager; 50 since Kubernetes 1.32).
+    /// How many seconds a node may miss heartbeats before it counts as unreachable, from 2 to
+    /// 3,600. This corresponds to kube-controller-manager's `--node-monitor-grace-period`, which
+    /// defaults to 50 since Kubernetes 1.32.
     pub node_grace_seconds: u64,
-    /// How many seconds a pod without its own toleration stays bound to a node that is gone or not
-    /// ready. The range is 0 to 86,400 (`--default-not-ready-toleration-seconds` and
-    /// `--default-unreachable-toleration-seconds` of kube-apiserver; 300). It goes into new pods.
+    /// How many seconds a pod without its own toleration stays bound to a node that is unreachable
+    /// or not ready, from 0 to 86,400. It applies to new pods. This corresponds to kube-apiserver's
+    /// `--default-not-ready-toleration-seconds` and `--default-unreachable-toleration-seconds`,
+    /// which default to 300.
     pub pod_toleration_seconds: u64,
-    /// How many seconds a voter may be silent before a member without a vote takes its place, 5 to
-    /// 2,592,000 (30 days). The default is a day, because laptops sleep. It stays a member, and
-    /// votes again when it is needed.
+    /// How many seconds a voter may be unresponsive before a non-voting member replaces it, from 5
+    /// to 2,592,000 (30 days). The default is one day, because laptops sleep. The replaced voter
+    /// stays a member and votes again when it is needed.
     pub voter_silence_seconds: u64,
-    /// Whether the server refuses new `externalIPs` to every user (the admission plugin
-    /// `DenyServiceExternalIPs` of kube-apiserver). Otherwise they need the verb `create` on
-    /// `services/externalips` in the whole cluster.
+    /// Whether the server rejects new `externalIPs` from all users, like kube-apiserver's
+    /// `DenyServiceExternalIPs` admission plugin. Otherwise, users need the cluster-wide verb
+    /// `create` on `services/externalips`.
     #[serde(rename = "denyServiceExternalIPs")]
     pub deny_service_external_ips: bool,
-    /// The level that the server enforces in a namespace without the label
-    /// `pod-security.kubernetes.io/enforce`, except in `kube-system` (`defaults.enforce` of
-    /// kube-apiserver's `PodSecurityConfiguration`; privileged).
+    /// The level that the server enforces in namespaces without the label
+    /// `pod-security.kubernetes.io/enforce`, except in `kube-system`. This corresponds to
+    /// `defaults.enforce` in kube-apiserver's `PodSecurityConfiguration`. The default is
+    /// privileged.
     pub pod_security: PodSecurityLevel,
-    /// The size of all stored objects from which the server refuses new ones, in bytes: at least 4
-    /// MiB (`--quota-backend-bytes` of etcd). The default, 0, follows the memory of the smallest
-    /// voter.
+    /// The total size of stored objects, in bytes, at which the server rejects new ones, like
+    /// etcd's `--quota-backend-bytes`. It must be at least 4 MiB. The default, 0, derives the quota
+    /// from the memory of the smallest voter.
     pub store_quota_bytes: u64,
 }
 
@@ -102,7 +106,7 @@ impl Default for ClusterSettings {
     }
 }
 
-/// The object, as it is stored.
+/// The stored object that holds the settings.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct SettingsObject {
@@ -116,12 +120,12 @@ impl ClusterSettings {
         ObjectKey::new(SETTINGS, "", NAME)
     }
 
-    /// The stored body.
+    /// Returns the JSON object that stores these settings.
     pub fn body(&self) -> Value {
         json!({"metadata": {"name": NAME}, "spec": self})
     }
 
-    /// How long a node may be silent.
+    /// How long a node may miss heartbeats before it counts as unreachable.
     pub fn node_grace(&self) -> Duration {
         Duration::from_secs(self.node_grace_seconds)
     }
@@ -131,11 +135,11 @@ impl ClusterSettings {
         HEARTBEAT_INTERVAL.min(self.node_grace() / HEARTBEATS_PER_GRACE)
     }
 
-    /// Whether the values are within their ranges.
+    /// Checks that all values are within their ranges.
     ///
     /// # Errors
     ///
-    /// A message that names the setting out of range.
+    /// Returns a message that names the setting that is out of range.
     pub fn check(&self) -> Result<(), String> {
         if !(2..=3_600).contains(&self.node_grace_seconds) {
             return Err("a node's grace is 2 seconds to an hour".into());
@@ -146,6 +150,7 @@ impl ClusterSettings {
         if !(5..=2_592_000).contains(&self.voter_silence_seconds) {
             return Err("a voter is replaced after 5 seconds to 30 days of silence".into());
         }
+        // Zero is valid: it selects the automatic quota.
         if (1..STORE_QUOTA_MIN).contains(&self.store_quota_bytes) {
             return Err(format!(
                 "the store's quota is at least {} MiB",

@@ -1,8 +1,8 @@
 //! The canonical encoding of stored objects: `metadata` first, then every key in byte order, no
 //! spaces.
 //!
-//! It does not depend on `serde_json`'s features. Another crate of the build may turn on
-//! `preserve_order`, and two members must write the same bytes for the same object.
+//! The encoding does not depend on `serde_json`'s features. Another crate in the build may enable
+//! `preserve_order`, but all members must write the same bytes for the same object.
 
 use std::sync::LazyLock;
 
@@ -15,14 +15,14 @@ static MAPS_ARE_SORTED: LazyLock<bool> = LazyLock::new(|| {
         .is_sorted()
 });
 
-/// The canonical bytes of an object.
+/// Serializes an object as canonical JSON.
 pub fn canonical_json(value: &Value) -> Vec<u8> {
     let mut out = Vec::with_capacity(512);
     write_canonical_json(value, &mut out);
     out
 }
 
-/// Appends the canonical bytes of a value; `metadata` comes first in the outermost object only.
+/// Appends a value as canonical JSON. `metadata` comes first only in the outermost object.
 pub fn write_canonical_json(value: &Value, out: &mut Vec<u8>) {
     match value {
         Value::Object(map) if map.contains_key("metadata") => {
@@ -51,7 +51,7 @@ pub(crate) fn write_value(value: &Value, out: &mut Vec<u8>) {
 }
 
 pub(crate) fn write_text(text: &str, out: &mut Vec<u8>) {
-    // Few texts need escapes. The check has no early exit, so that the compiler vectorizes it.
+    // Few strings need escaping. The check has no early exit so that the compiler can vectorize it.
     if text.bytes().fold(0, |found, byte| {
         found | u8::from(matches!(byte, ..b' ' | b'"' | b'\\'))
     }) != 0

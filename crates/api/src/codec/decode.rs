@@ -1,11 +1,11 @@
-//! Strict decoding of request bodies: JSON bytes, or a value, against the schema table, in one
+//! Decodes request bodies, given as JSON bytes or as a value, against the schema table in a single
 //! pass.
 //!
-//! The result equals a Go server's round trip through its typed struct. Unknown fields and nulls
-//! are gone, zero values of `omitempty` fields too. Non-pointer structs are present
-//! (`resources: {}`), and quantities and times are canonical. Errors and warnings are worded as
-//! Kubernetes words them; clients and people match on these texts. Defaulting and validation come
-//! later and elsewhere.
+//! The result equals a round trip through a Go server's typed struct. Unknown fields, nulls and the
+//! zero values of `omitempty` fields are removed. Non-pointer structs are always present
+//! (`resources: {}`), and quantities and times are canonical. Errors and warnings use Kubernetes'
+//! wording, because clients and people match on it. Defaulting and validation happen later, in
+//! other modules.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -29,12 +29,12 @@ pub use in_place::decode_owned;
 pub use scalar::float;
 use visit::{Context, Key, Seed};
 
-/// The handling of unknown and duplicate fields: the request parameter `fieldValidation`.
+/// How to handle unknown and duplicate fields, as set by the `fieldValidation` request parameter.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Strictness {
-    /// The decoder drops such fields.
+    /// Drop such fields silently.
     Ignore,
-    /// The decoder drops and reports such fields.
+    /// Drop such fields and return a warning for each.
     #[default]
     Warn,
     /// Unknown and duplicate fields are an error.
@@ -44,20 +44,20 @@ pub enum Strictness {
 /// A decoded body.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Decoded {
-    /// The object, with `kind` and `apiVersion` as the body had them.
+    /// The object, with `kind` and `apiVersion` unchanged from the body.
     pub value: Value,
-    /// The texts of warnings: `unknown field "spec.foo"`, `duplicate field "data.a"`, in the order
-    /// of the body.
+    /// Warnings such as `unknown field "spec.foo"` or `duplicate field "data.a"`, in the order of
+    /// the body.
     pub warnings: Vec<String>,
 }
 
-/// A body that does not decode. The messages are Kubernetes' own.
+/// An error from decoding a body. The messages match those of Kubernetes.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
-    /// The bytes are no JSON.
+    /// The body is not valid JSON.
     #[error("{0}")]
     Syntax(String),
-    /// A value is not of its field's type, or is no quantity, time or base64.
+    /// A value has the wrong type, or is not a valid quantity, time or base64 string.
     #[error("{0}")]
     Type(String),
     /// There are unknown or duplicate fields, under [`Strictness::Strict`].
@@ -65,21 +65,22 @@ pub enum DecodeError {
     Strict(Vec<String>),
 }
 
-/// `apiVersion` and `kind` of a body, empty where it has none.
+/// The `apiVersion` and `kind` of a body.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TypeMeta {
-    /// `apiVersion`.
+    /// The API group and version, or empty if the body has none.
     pub api_version: String,
-    /// `kind`.
+    /// The kind, or empty if the body has none.
     pub kind: String,
 }
 
-/// Why the bytes are not a JSON object, in Go's words.
+/// Returns Go's error message if the bytes are not a JSON object.
 pub fn json_object_fault(bytes: &[u8]) -> Option<String> {
     if let Err(fault) = go_json::check(bytes) {
         return Some(fault);
     }
     let found = match serde_json::from_slice::<Value>(bytes) {
+        // Go unmarshals `null` into a map without an error.
         Ok(Value::Object(_) | Value::Null) => return None,
         Ok(other) => go_kind(&other),
         Err(error) => return Some(error.to_string()),
@@ -103,11 +104,13 @@ pub fn decode_json(
         .and_then(|value| deserializer.end().map(|()| value));
     match result {
         Ok(value) => context.finish(value, strictness),
+        // Scan the body again only on failure. Go reports a syntax error anywhere in the body in
+        // preference to a type error.
         Err(error) => Err(context.fail(&error, go_json::check(bytes))),
     }
 }
 
-/// Decodes a value, as a patch or a YAML document yields it, as an object of a type.
+/// Decodes a value, such as the result of a patch or a YAML document, as an object of a type.
 pub fn decode_value(
     schema: &Schema,
     id: TypeId,
@@ -122,7 +125,7 @@ pub fn decode_value(
 }
 
 impl TypeMeta {
-    /// Reads `apiVersion` and `kind` of JSON bytes, all of which must be JSON.
+    /// Reads `apiVersion` and `kind` from a body. The whole body must be valid JSON.
     pub fn of_json(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut failure = None;
         let mut deserializer = serde_json::Deserializer::from_slice(bytes);
@@ -140,7 +143,7 @@ impl TypeMeta {
     }
 }
 
-/// The Go struct that a server reads `apiVersion` and `kind` into, as its errors name it.
+/// The Go struct into which a server reads `apiVersion` and `kind`, as it appears in errors.
 const GO_TYPE_META: &str = r#"struct { APIVersion string "json:\"apiVersion,omitempty\""; Kind string "json:\"kind,omitempty\"" }"#;
 
 struct TypeMetaVisitor<'f> {
@@ -149,6 +152,7 @@ struct TypeMetaVisitor<'f> {
 
 impl TypeMetaVisitor<'_> {
     fn mismatch<T, E: serde::de::Error>(self, found: &str) -> Result<T, E> {
+        // serde adds a position to custom errors, so pass Go's exact message out separately.
         *self.failure = Some(format!(
             "json: cannot unmarshal {found} into Go value of type {GO_TYPE_META}"
         ));

@@ -1,6 +1,6 @@
-//! Reads selected fields of a JSON text, and skips the rest without building it.
+//! Reads selected fields from serialized JSON and skips the rest without building values.
 //!
-//! Use it for a few fields of many objects. To use a whole object, decode it.
+//! Use this to read a few fields from many objects. If you need a whole object, decode it instead.
 
 mod layout;
 mod outline;
@@ -12,30 +12,31 @@ pub(crate) use self::layout::{Layout, Parts};
 pub use self::outline::Outline;
 use self::reader::Reader;
 
-/// Which fields to read. Elements of a list are all read alike.
+/// A selection of fields to read. In a list, the same selection applies to every item.
 #[derive(Clone, Copy, Debug)]
 pub enum Fields {
     /// Everything.
     All,
-    /// Nothing: the field is absent.
+    /// Nothing, so the field is absent from the result.
     Nothing,
-    /// Only these.
+    /// Only the listed fields, each with its own selection.
     Only(&'static [(&'static str, Fields)]),
-    /// Everything, but these only as far as they say.
+    /// Everything, except that the listed fields use their own selection.
     Except(&'static [(&'static str, Fields)]),
 }
 
 impl Fields {
-    /// Reads the fields. Skipped parts are not checked, so the text must come from a JSON encoder.
+    /// Reads the selected fields. Skipped parts are not validated, so the input must come from a
+    /// JSON encoder.
     ///
     /// # Errors
     ///
-    /// When the text ends early, or a selected part is not JSON.
+    /// Fails if the input is truncated or a selected part is not valid JSON.
     pub fn read(self, json: &[u8]) -> Result<Value, serde_json::Error> {
         self.read_with(json, Parts::default())
     }
 
-    /// [`Self::read`], which jumps over the known parts of the text.
+    /// Like [`Self::read`], but skips the known `parts` without scanning them.
     pub(crate) fn read_with(
         self,
         json: &[u8],
@@ -61,24 +62,24 @@ impl Fields {
     }
 }
 
-/// Parses a JSON text. One check of the whole text for UTF-8 is cheaper than the parser's check of
-/// each string.
+/// Parses JSON. Validating the whole input as UTF-8 once is cheaper than letting the parser
+/// validate each string.
 pub(crate) fn parse<T: serde::de::DeserializeOwned>(json: &[u8]) -> Result<T, serde_json::Error> {
     serde_json::from_str(std::str::from_utf8(json).map_err(serde::de::Error::custom)?)
 }
 
-/// The first value of a text that starts with one, brackets and quotes included; nothing in it is
-/// decoded.
+/// Returns the raw JSON of the value at the start of the input, including its brackets or quotes.
 pub(crate) fn first_value(json: &[u8]) -> Result<&[u8], serde_json::Error> {
     Reader::new(json).raw()
 }
 
-/// The texts of the items of a list; nothing in them is decoded.
+/// Returns the raw JSON of each item in a list.
 pub(crate) fn items(json: &[u8]) -> Result<Vec<&[u8]>, serde_json::Error> {
     Reader::new(json).items()
 }
 
-/// How many levels a JSON text nests: a scalar has none, `{}` one. Nothing in it is decoded.
+/// Returns the nesting depth of JSON without decoding it. A scalar has depth 0, and `{}` has
+/// depth 1.
 pub(crate) fn depth(json: &[u8]) -> usize {
     Reader::new(json).depth()
 }

@@ -1,19 +1,20 @@
 //! The syntax errors of Go's `encoding/json`.
 //!
-//! Clients see these words in answers, so they are worked out again here, after the fast parser has
-//! refused a text. Source of the words: <https://pkg.go.dev/encoding/json#SyntaxError>, as a real
-//! server answers them.
+//! Clients see these messages in responses, so this module scans the input again after the fast
+//! parser has rejected it. The wording comes from <https://pkg.go.dev/encoding/json#SyntaxError>,
+//! as returned by a real server.
 
-/// How deep arrays and objects may nest, as in Go.
+/// The maximum nesting depth of arrays and objects, as in Go.
 const DEPTH_MAX: usize = 10_000;
 
-/// The first syntax error of a text, in Go's words; `Ok` where Go sees none.
+/// Returns Go's message for the first syntax error in the input, or `Ok` if Go would find none.
 pub(crate) fn check(bytes: &[u8]) -> Result<(), String> {
     let mut scanner = Scanner {
         bytes,
         at: 0,
         open: Vec::new(),
     };
+    // An explicit stack replaces recursion, so deeply nested input cannot overflow the call stack.
     loop {
         if scanner.begin_value()? && scanner.end_value()? {
             return Ok(());
@@ -58,14 +59,15 @@ impl Scanner<'_> {
         self.next()
     }
 
-    /// Reads a scalar or an empty container (true: the value has ended), or opens a container
-    /// (false: a value begins).
+    /// Returns `true` after reading a scalar or an empty container, and `false` after opening a
+    /// container in which another value begins.
     fn begin_value(&mut self) -> Result<bool, String> {
         match self.next_after_space()? {
             b'{' => {
                 self.push(Open::Object)?;
                 self.skip_space();
                 if self.peek()? == b'}' {
+                    // Leave the closing brace for `end_value`, which pops the stack.
                     return Ok(true);
                 }
                 self.key()?;
@@ -85,7 +87,8 @@ impl Scanner<'_> {
         }
     }
 
-    /// Reads the text after a value: true at the end of the text, false where another value begins.
+    /// Reads what follows a value. Returns `true` at the end of the input, and `false` if another
+    /// value begins.
     fn end_value(&mut self) -> Result<bool, String> {
         loop {
             self.skip_space();
@@ -216,7 +219,7 @@ fn invalid(byte: u8, context: &str) -> String {
         b'\t' => "'\\t'".to_owned(),
         0..=0x1f | 0x7f => format!("'\\x{byte:02x}'"),
         0x80..=0xa0 | 0xad => format!("'\\u{byte:04x}'"),
-        // Go takes the byte for a code point.
+        // Go interprets the byte as a code point.
         other => format!("'{}'", char::from(other)),
     };
     format!("invalid character {quoted} {context}")

@@ -1,6 +1,6 @@
-//! PEM blocks in the byte fields of objects, and the check of a `caBundle`.
+//! Parses PEM blocks in the byte fields of objects and validates `caBundle` fields.
 //!
-//! A pure crate has no X.509 parser. The check knows only the outer structure of a certificate; TLS
+//! This pure crate has no X.509 parser, so it checks only the outer structure of a certificate. TLS
 //! verifies the rest.
 
 use base64::Engine as _;
@@ -20,7 +20,7 @@ pub struct Block {
     pub der: Vec<u8>,
 }
 
-/// The well-formed blocks in a field of bytes, which JSON has in base64.
+/// Returns the well-formed PEM blocks in a byte field, which is base64-encoded in JSON.
 pub fn blocks(field: &Value) -> Vec<Block> {
     let decoded = BASE64_STANDARD
         .decode(field.as_str().unwrap_or_default())
@@ -43,7 +43,7 @@ pub fn blocks(field: &Value) -> Vec<Block> {
         .collect()
 }
 
-/// Why a `caBundle` has no certificate, in the words of client-go.
+/// The reason why a `caBundle` contains no certificate. The messages match those of client-go.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CaBundleError {
     /// The bundle has no PEM block.
@@ -52,16 +52,16 @@ pub enum CaBundleError {
     /// No block has the label `CERTIFICATE`.
     #[error("no valid certificate authority data seen")]
     NoCertificate,
-    /// Each block with that label holds something else.
+    /// No `CERTIFICATE` block holds a well-formed certificate.
     #[error("failed to parse certificate: x509: malformed certificate")]
     Malformed,
 }
 
-/// Checks a `caBundle`. An absent or empty one is valid: it stands for the machine's CAs.
+/// Validates a `caBundle`. An absent or empty bundle is valid and selects the system's CAs.
 ///
 /// # Errors
 ///
-/// When the bundle has content, but not one certificate.
+/// Fails if the bundle is not empty but contains no certificate.
 pub fn check_ca_bundle(field: &Value) -> Result<(), CaBundleError> {
     if field.as_str().is_none_or(str::is_empty) {
         return Ok(());
@@ -96,7 +96,7 @@ fn is_certificate(mut der: &[u8]) -> bool {
 fn take_element<'a>(der: &mut &'a [u8], tag: u8) -> Option<&'a [u8]> {
     let (&first, mut rest) = der.strip_prefix(&[tag])?.split_first()?;
     let mut length = usize::from(first);
-    // With the high bit set, the first byte counts the bytes of the length.
+    // If the high bit is set, the first byte gives the number of length bytes that follow.
     if first >= 0x80 {
         let digits = rest.split_off(..length - 0x80)?;
         length = digits.iter().try_fold(0_usize, |sum, digit| {

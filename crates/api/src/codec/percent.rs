@@ -1,5 +1,5 @@
-//! Percent-encoding as Go's `net/url` has it: a `%` without two hexadecimal digits is an error, not
-//! a literal.
+//! Percent-encoding that matches Go's `net/url`, where a `%` without two hexadecimal digits is an
+//! error rather than a literal.
 
 use percent_encoding::{percent_decode_str, percent_encode_byte};
 
@@ -12,8 +12,9 @@ pub struct InvalidEscape(String);
 ///
 /// # Errors
 ///
-/// Names the first invalid escape.
+/// Returns the first invalid escape.
 pub fn decode(text: &str) -> Result<Vec<u8>, InvalidEscape> {
+    // `percent_decode_str` passes invalid escapes through, so check for them first.
     let mut escapes = text
         .split('%')
         .skip(1)
@@ -26,7 +27,7 @@ pub fn decode(text: &str) -> Result<Vec<u8>, InvalidEscape> {
     }
 }
 
-/// Like [`decode`], but `None` also for a result that is not UTF-8.
+/// Like [`decode`], but returns `None` for an invalid escape or a result that is not UTF-8.
 pub fn decode_text(text: &str) -> Option<String> {
     String::from_utf8(decode(text).ok()?).ok()
 }

@@ -1,11 +1,13 @@
-//! Kubernetes' protobuf, decoding only: typed clients send bodies in it and accept JSON answers.
+//! Decodes Kubernetes' protobuf encoding. No encoder is needed, because typed clients that send
+//! protobuf also accept JSON responses.
 //!
-//! A body is four bytes, `k8s\0`, and a `runtime.Unknown` with the kind and the message of the
-//! object. The message is read by the schema table. A field's number leads to its JSON name, and
-//! its shape to how it is written on the wire. Where protobuf nests an embedded Go struct, JSON has
-//! its fields side by side; quantities, times and `IntOrString` are small messages. No input causes
-//! a panic. The result goes through [`decode_value`], so that a body means the same in both
-//! encodings.
+//! A body consists of the four bytes `k8s\0` and a `runtime.Unknown`, which holds the kind and the
+//! object's message. The schema table maps each field number to a JSON name, and the field's shape
+//! determines its wire format. Embedded Go structs are nested in protobuf but inlined in JSON.
+//! Quantities, times and `IntOrString` are small messages.
+//!
+//! No input causes a panic. The result goes through [`decode_value`], so a body means the same in
+//! both encodings.
 
 use std::collections::BTreeMap;
 
@@ -24,15 +26,15 @@ mod wire;
 
 use wire::{Payload, Reader};
 
-/// How every body in this encoding starts.
+/// The first bytes of every protobuf body.
 pub const PREFIX: [u8; 4] = *b"k8s\0";
 
-/// How deep messages may nest: the deepest built-in type is below 20, and JSON schemas of custom
-/// kinds recurse.
+/// The maximum nesting depth of messages. Built-in types nest fewer than 20 levels deep, but the
+/// JSON schemas in CRDs are recursive.
 const DEPTH_MAX: u32 = 64;
 
-/// A body that does not decode. The messages are those of Kubernetes' own decoder, where it has one
-/// for the case.
+/// An error from decoding a protobuf body. The messages match those of Kubernetes' decoder where it
+/// has an equivalent.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ProtobufError {
@@ -44,7 +46,7 @@ pub enum ProtobufError {
     /// A message ends in the middle of a field.
     #[error("unexpected EOF")]
     UnexpectedEnd,
-    /// A number has more than ten bytes.
+    /// A varint is longer than ten bytes.
     #[error("proto: integer overflow")]
     Overflow,
     /// A field number is zero or too large.
@@ -53,7 +55,7 @@ pub enum ProtobufError {
     /// A wire type that does not exist or is not used.
     #[error("proto: illegal wireType {0}")]
     IllegalWireType(u8),
-    /// A field is not written as its type is.
+    /// A field's wire type does not match its declared type.
     #[error("proto: wrong wireType = {found} for field {field}")]
     WrongWireType {
         /// The wire type.
@@ -61,7 +63,7 @@ pub enum ProtobufError {
         /// The JSON name of the field.
         field: String,
     },
-    /// A text is no UTF-8.
+    /// A string is not valid UTF-8.
     #[error("proto: field {field} contains invalid UTF-8")]
     Utf8 {
         /// The JSON name of the field.
@@ -73,10 +75,10 @@ pub enum ProtobufError {
         /// The JSON name of the field.
         field: String,
     },
-    /// The raw object is compressed or of another media type.
+    /// The raw object is compressed or has another media type.
     #[error("unsupported content encoding or type {0:?}")]
     Content(String),
-    /// Messages nest too deep.
+    /// Messages are nested too deeply.
     #[error("proto: messages nest more than {DEPTH_MAX} deep")]
     TooDeep,
     /// The values do not fit the type.
@@ -84,17 +86,17 @@ pub enum ProtobufError {
     Value(#[from] DecodeError),
 }
 
-/// The outside of a body: which kind it is, and the message.
+/// The outer layer of a body, which holds the object's kind and its message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Envelope<'a> {
     /// `apiVersion` and `kind`.
     pub type_meta: TypeMeta,
-    /// The message of the object.
+    /// The object's encoded message.
     pub raw: &'a [u8],
 }
 
 impl<'a> Envelope<'a> {
-    /// Opens a body.
+    /// Parses the envelope of a body without decoding the object.
     pub fn open(body: &'a [u8]) -> Result<Self, ProtobufError> {
         let unknown = body.strip_prefix(&PREFIX).ok_or(ProtobufError::NoPrefix)?;
         let mut envelope = Envelope {
@@ -106,6 +108,7 @@ impl<'a> Envelope<'a> {
             match number {
                 1 => envelope.type_meta = type_meta(payload.message("typeMeta")?)?,
                 2 => envelope.raw = payload.bytes("raw")?,
+                // These fields are `contentEncoding` and `contentType`.
                 3 | 4 => {
                     let text = payload.text("contentType")?;
                     if !text.is_empty() && text != "application/vnd.kubernetes.protobuf" {
@@ -118,7 +121,7 @@ impl<'a> Envelope<'a> {
         Ok(envelope)
     }
 
-    /// The object as a value of a type, as [`decode_value`] leaves it, with its kind and version.
+    /// Decodes the object, normalizes it with [`decode_value`] and adds its kind and version.
     pub fn decode(&self, schema: &Schema, id: TypeId) -> Result<Value, ProtobufError> {
         let value = Value::Object(object(schema, id, self.raw, 0)?);
         let mut decoded = decode_value(schema, id, &value, Strictness::Ignore)?.value;
@@ -175,6 +178,7 @@ fn object(
                     depth,
                 )?);
             }
+            // Skip unknown fields, which a newer client may send.
             None => {}
         }
     }
@@ -243,7 +247,7 @@ fn push_items(
     items: &mut Vec<Value>,
     depth: u32,
 ) -> Result<(), ProtobufError> {
-    // Numbers may come packed: many in one field.
+    // Numbers may be packed, with many values in one field.
     if let (Shape::Integer { .. } | Shape::Boolean, Payload::Bytes(packed)) = (item, payload) {
         let mut reader = Reader::new(packed);
         while !reader.is_empty() {
@@ -273,11 +277,11 @@ fn entry(
             _ => {}
         }
     }
-    // A value left out is the zero value; decode_value knows which that is.
+    // An omitted value means the zero value, which `decode_value` substitutes for null.
     Ok((key, found.unwrap_or(Value::Null)))
 }
 
-/// A map's value. A list as a value is a message with the list in it (`ExtraValue`).
+/// Reads a map's value. A list value is wrapped in a message (`ExtraValue`).
 fn map_value(
     schema: &Schema,
     name: &str,
@@ -308,8 +312,7 @@ fn value(
     Ok(match shape {
         Shape::String => Value::from(payload.text(name)?),
         Shape::Bytes => Value::String(BASE64_STANDARD.encode(payload.bytes(name)?)),
-        // Negative numbers are written as 64 bits regardless of their type; 32 bits are cut as Go
-        // cuts them.
+        // Negative numbers always take 64 bits on the wire. Truncate to 32 bits as Go does.
         Shape::Integer { bits: 32 } => Value::from(payload.varint(name)? as i32),
         Shape::Integer { .. } => Value::from(payload.varint(name)?.cast_signed()),
         Shape::Boolean => Value::Bool(payload.varint(name)? != 0),
@@ -329,8 +332,8 @@ fn value(
     })
 }
 
-/// `JSONSchemaPropsOrBool` has a boolean (1) and a schema (2). The other two have a schema (1) or a
-/// list (2).
+/// Reads one of the `JSONSchemaPropsOr*` unions. `JSONSchemaPropsOrBool` has a boolean (1) and a
+/// schema (2). The other two have a schema (1) or a list (2).
 fn object_or(
     schema: &Schema,
     id: TypeId,
@@ -343,7 +346,7 @@ fn object_or(
     while let Some((number, payload)) = reader.next()? {
         found = match (number, &payload) {
             (1, Payload::Varint(allows)) => Value::Bool(*allows != 0),
-            // Validation refuses every list here, so its items do not matter.
+            // Validation rejects any list here, so its items do not matter.
             (2, _) if !name.starts_with("additional") => Value::Array(Vec::new()),
             (1 | 2, _) => Value::Object(object(schema, id, payload.message(name)?, depth + 1)?),
             _ => continue,
@@ -360,7 +363,7 @@ fn quantity(message: &[u8]) -> Result<String, ProtobufError> {
             text = payload.text("quantity")?;
         }
     }
-    // An empty text is the zero quantity.
+    // An empty string is the zero quantity.
     Ok(if text.is_empty() {
         "0".to_owned()
     } else {
@@ -388,7 +391,7 @@ fn int_or_string(message: &[u8]) -> Result<Value, ProtobufError> {
     })
 }
 
-/// A time with so many digits of a second; an empty message is none.
+/// Reads a time and formats it with `digits` fractional digits. An empty message is null.
 fn time(message: &[u8], digits: usize) -> Result<Value, ProtobufError> {
     if message.is_empty() {
         return Ok(Value::Null);
@@ -403,15 +406,14 @@ fn time(message: &[u8], digits: usize) -> Result<Value, ProtobufError> {
             _ => {}
         }
     }
-    // Not a `Timestamp`: its nanoseconds span the years 1678 to 2262, and clients send the years 1
-    // and 9999.
+    // A `Timestamp` only spans the years 1678 to 2262, but clients send the years 1 and 9999.
     let since =
         SignedDuration::from_secs(seconds).saturating_add(SignedDuration::from_nanos(nanos));
     let time = DateTime::from(date(1970, 1, 1)).saturating_add(since);
     Ok(Value::String(format!("{time:.digits$}Z")))
 }
 
-/// `RawExtension` and `FieldsV1`: JSON bytes in a message.
+/// Reads a `RawExtension` or `FieldsV1`, both of which wrap JSON bytes in a message.
 fn embedded_json(name: &str, message: &[u8]) -> Result<Value, ProtobufError> {
     let mut raw: &[u8] = &[];
     let mut reader = Reader::new(message);

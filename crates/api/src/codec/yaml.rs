@@ -1,9 +1,9 @@
-//! YAML in and out: request bodies and manifests are read into JSON values, answers are written for
+//! Reads YAML request bodies and manifests into JSON values, and writes responses for
 //! `Accept: application/yaml`.
 //!
-//! The library finds the structure of a text. The meaning of scalars, keys and `<<` is kubectl's,
-//! which no library for Rust has exactly. Booleans are those of YAML 1.1, and a leading zero means
-//! octal, so `defaultMode: 0644` is 420.
+//! A library parses the structure. Scalars, keys and `<<` are interpreted here, because no Rust
+//! library matches kubectl exactly. Booleans follow YAML 1.1, and a leading zero means octal, so
+//! `defaultMode: 0644` is 420.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -22,25 +22,26 @@ pub use outline::Outline;
 use read::{Budget, Duplicates};
 pub use write::to_string;
 
-/// The documents of one text, empty ones included.
+/// The maximum number of documents in one input, including empty ones.
 pub const DOCUMENTS_MAX: usize = 20_000;
-/// The keys and values of a request's body, and of a manifest. An alias counts as a copy.
+/// The maximum number of keys and values in a request body and in a manifest, respectively. An
+/// alias counts as a copy.
 const BODY_NODES_MAX: usize = 250_000;
 const MANIFEST_NODES_MAX: usize = 500_000;
 
-/// A place in a text.
+/// A position in the input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Position {
-    /// The line, from one.
+    /// The line, starting at 1.
     pub line: u64,
-    /// The column in characters, from one.
+    /// The column in characters, starting at 1.
     pub column: u64,
 }
 
 impl Position {
     const START: Self = Self { line: 1, column: 1 };
 
-    /// The place behind a text that begins here.
+    /// Returns the position just after `text`, assuming that it starts at `self`.
     fn after(self, text: &str) -> Self {
         let last = text.rsplit_once('\n').map_or(text, |(_, last)| last);
         let line = 1 + text.bytes().filter(|byte| *byte == b'\n').count() as u64;
@@ -50,7 +51,7 @@ impl Position {
         })
     }
 
-    /// A place of a part that begins here, as a place of the whole text.
+    /// Converts a position within a part that starts at `self` to a position in the whole input.
     fn plus(self, inner: Self) -> Self {
         let column = if inner.line <= 1 {
             self.column + inner.column - 1
@@ -64,21 +65,21 @@ impl Position {
     }
 }
 
-/// A text that is no YAML, or not the one document that was asked for.
+/// An error for input that is not valid YAML, or has more documents than expected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("yaml: line {line}, column {column}: {problem}")]
 pub struct YamlError {
-    /// The document, from one. Empty documents do not count.
+    /// The number of the document, starting at 1. Empty documents do not count.
     pub document: usize,
-    /// The line, from one.
+    /// The line, starting at 1.
     pub line: u64,
-    /// The column, from one.
+    /// The column, starting at 1.
     pub column: u64,
-    /// What is wrong there.
+    /// The cause of the error.
     pub problem: YamlProblem,
 }
 
-/// What is wrong with a YAML text. It displays as one line.
+/// The cause of a [`YamlError`]. Its message is a single line.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum YamlProblem {
     /// [`parse`] found a second document.
@@ -87,7 +88,7 @@ pub enum YamlProblem {
     /// [`parse`] found this key twice in one mapping.
     #[error("duplicate mapping key: {0}")]
     DuplicateKey(String),
-    /// The text is malformed, or exceeds a limit.
+    /// The input is malformed or exceeds a limit.
     #[error("{0}")]
     Invalid(String),
 }
@@ -107,35 +108,35 @@ impl YamlError {
     }
 }
 
-/// One document of a text.
+/// One document of a YAML stream.
 #[derive(Clone, Debug)]
 pub struct Document {
     /// The content, never null.
     pub value: Value,
-    /// The first keys that repeat an earlier key of their mapping. The last value counts, as in
+    /// The first few keys that repeat an earlier key in their mapping. The last value wins, as in
     /// kubectl.
     pub duplicates: Vec<(String, Position)>,
-    /// Finds the places of fields.
+    /// The source text, for finding the positions of fields.
     pub source: Source,
 }
 
-/// The text of a document.
+/// The source text of a document.
 #[derive(Clone, Debug)]
 pub struct Source {
-    /// Where the content begins, behind any comments.
+    /// Where the content begins, after any leading comments.
     pub start: Position,
     origin: Position,
     text: Arc<str>,
 }
 
 impl Source {
-    /// Reads the text again, for the places of all its fields.
+    /// Parses the source again to find the positions of all its fields.
     pub fn outline(&self) -> Outline {
         Outline::of(&self.text, self.origin, self.start)
     }
 }
 
-/// Reads one document: the body of a request. A repeated key is an error.
+/// Parses a single document, such as a request body. A duplicate key is an error.
 pub fn parse(bytes: &[u8]) -> Result<Value, YamlError> {
     // JSON is YAML, and most YAML bodies are JSON.
     if bytes.first() == Some(&b'{')
@@ -159,7 +160,7 @@ pub fn parse(bytes: &[u8]) -> Result<Value, YamlError> {
     Ok(only.unwrap_or_default())
 }
 
-/// Reads every document of a manifest, leaving out the empty ones.
+/// Parses every document of a manifest, skipping empty ones.
 pub fn parse_documents(bytes: &[u8]) -> Result<Vec<Value>, YamlError> {
     Ok(documents(bytes)?
         .into_iter()
@@ -167,8 +168,8 @@ pub fn parse_documents(bytes: &[u8]) -> Result<Vec<Value>, YamlError> {
         .collect())
 }
 
-/// The same with the documents' places. The text is YAML or a sequence of JSON objects, in UTF-8,
-/// or in UTF-16 with a byte order mark.
+/// Like [`parse_documents`], but also returns source positions. The input is YAML or a sequence of
+/// JSON objects, encoded as UTF-8 or as UTF-16 with a byte order mark.
 pub fn documents(bytes: &[u8]) -> Result<Vec<Document>, YamlError> {
     let mut documents = Vec::new();
     read_all(
@@ -190,6 +191,7 @@ fn read_all(
     take: &mut dyn FnMut(Document) -> Result<(), YamlError>,
 ) -> Result<(), YamlError> {
     let text = decode(bytes)?;
+    // All documents share one budget, so splitting the input does not evade the limits.
     let mut budget = Budget::new(nodes, text.len());
     let mut next = Position::START;
     let mut number = 1;
@@ -221,7 +223,7 @@ fn read_all(
     Ok(())
 }
 
-/// The characters of a file. PowerShell's `>` writes UTF-16.
+/// Decodes a file as UTF-8 or UTF-16. PowerShell's `>` writes UTF-16.
 fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, YamlError> {
     let wide = |rest: &[u8], unit: fn([u8; 2]) -> u16| {
         let (pairs, odd) = rest.as_chunks();
@@ -242,8 +244,8 @@ fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, YamlError> {
     }
 }
 
-/// Cuts a text before each line `---`, which ends a document wherever it stands. A directive stays
-/// with its document.
+/// Splits the input before each `---` line, which ends a document wherever it appears. A directive
+/// stays with its document.
 fn parts(mut text: &str) -> impl Iterator<Item = &str> {
     std::iter::from_fn(move || {
         let mut length = 0;
@@ -268,7 +270,8 @@ fn is_blank(letter: char) -> bool {
     matches!(letter, ' ' | '\t' | '\r' | '\n')
 }
 
-/// Cuts a text that is nothing but JSON objects behind each of them.
+/// Splits input that consists only of JSON objects into those objects. Returns `None` for any other
+/// input.
 fn json_objects(mut text: &str) -> Option<Vec<&str>> {
     let mut objects = Vec::new();
     while text.trim_start_matches(is_blank).starts_with('{') {
@@ -277,6 +280,7 @@ fn json_objects(mut text: &str) -> Option<Vec<&str>> {
         let rest = text[stream.byte_offset()..].trim_start_matches(is_blank);
         objects.push(&text[..text.len() - rest.len()]);
         text = rest;
+        // Stop early. The caller rejects the input when it reaches the extra document.
         if objects.len() > DOCUMENTS_MAX {
             return Some(objects);
         }

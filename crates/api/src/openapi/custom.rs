@@ -23,7 +23,7 @@ pub fn describes_custom(line: &str) -> bool {
     .any(|prefix| line.starts_with(prefix))
 }
 
-/// `com.example.v1.Widget`.
+/// Returns the schema name of a custom kind, such as `com.example.v1.Widget`.
 pub(super) fn type_name(GroupVersion { group, version }: &GroupVersion, kind: &str) -> String {
     group
         .rsplit('.')
@@ -90,7 +90,7 @@ fn add_implicit(schema: &mut Value, metadata: &str, about: Descriptions<'_>) {
     }
 }
 
-/// Spells out Kubernetes' extensions for clients that know only OpenAPI.
+/// Expands Kubernetes' extensions into plain OpenAPI, for clients that do not understand them.
 fn unfold(schema: &mut Value, about: Descriptions<'_>) {
     for child in children(schema) {
         unfold(child, about);
@@ -112,7 +112,7 @@ fn unfold(schema: &mut Value, about: Descriptions<'_>) {
     }
 }
 
-/// The schemas of the values inside a value.
+/// Returns the schemas of a schema's properties, items and additional properties.
 pub(super) fn children(schema: &mut Value) -> Vec<&mut Value> {
     let mut children = Vec::new();
     for (keyword, value) in schema.as_object_mut().into_iter().flatten() {

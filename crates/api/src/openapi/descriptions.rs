@@ -1,18 +1,18 @@
-//! Descriptions of types and fields, out of a text that the embedding program supplies: none is in
-//! this library.
+//! Descriptions of types and fields. This library contains none, so the embedding program must
+//! supply them.
 
 use std::collections::BTreeMap;
 
-/// Descriptions by type and field, borrowed from a text. Each line has three tab-separated columns:
-/// the type's full name, the field's JSON name (empty for the type), and the description. A
-/// description escapes newlines and backslashes as `\n` and `\\`. The parser ignores other lines.
+/// Descriptions by type and field, borrowed from a string. Each line has three tab-separated
+/// columns: the type's full name, the field's JSON name (empty for the type), and the description.
+/// A description escapes newlines and backslashes as `\n` and `\\`. The parser ignores other lines.
 #[derive(Clone, Debug, Default)]
 pub struct DescriptionTable<'a> {
     described: BTreeMap<(&'a str, &'a str), &'a str>,
 }
 
 impl<'a> DescriptionTable<'a> {
-    /// Finds the descriptions in the text.
+    /// Indexes the descriptions in `text`.
     pub fn of(text: &'a str) -> Self {
         let line = |line: &'a str| {
             let mut parts = line.splitn(3, '\t');

@@ -1,4 +1,4 @@
-//! `paths`: the operations of a resource and its subresources.
+//! Generates the `paths` section: the operations of a resource and its subresources.
 
 use serde_json::{Map, Value, json};
 
@@ -28,11 +28,11 @@ struct Bodies<'a> {
 struct Target<'a> {
     resource: &'a Resource,
     gvk: &'a Gvk,
-    /// The suffix of its operation ids: `AppsV1NamespacedDeploymentScale`.
+    /// The suffix of the operation IDs, such as `AppsV1NamespacedDeploymentScale`.
     id: String,
 }
 
-/// Adds the paths of a resource, and the types that they name.
+/// Adds a resource's paths and records the types that they refer to.
 pub(super) fn add(
     registry: &Registry,
     resource: &Resource,
@@ -94,7 +94,7 @@ pub(super) fn add(
     }
 }
 
-/// The names of the types of a resource and of its list.
+/// Returns the type names of a resource and of its list.
 fn types_of(
     registry: &Registry,
     resource: &Resource,
@@ -102,6 +102,8 @@ fn types_of(
 ) -> (String, Option<String>) {
     let schema = registry.schema();
     if let Some(definition) = registry.definition(&resource.group_resource) {
+        // `custom::add` generates the custom types. Only the metadata types that they refer to come
+        // from the built-in table.
         kinds.named.extend(
             [custom::OBJECT_META, custom::LIST_META]
                 .into_iter()
@@ -162,7 +164,7 @@ fn add_subresource(
     paths.insert(path, item(operations, parameters));
 }
 
-/// The type of a subresource's bodies; streams and proxies have none.
+/// Returns the type of a subresource's bodies. Streams and proxies have none.
 fn subresource_type(registry: &Registry, subresource: &Subresource) -> Option<TypeId> {
     let GroupVersion { group, version } = &subresource.gvk.group_version;
     let package = if group.is_empty() {
@@ -304,7 +306,7 @@ fn operation(target: &Target<'_>, verb: &str, action: &str, bodies: Bodies<'_>) 
     }
     if let Some(body) = bodies.request {
         let types: &[&str] = match verb {
-            // A custom resource has no strategic merge patch.
+            // Custom resources do not support strategic merge patch, the last entry of `PATCHES`.
             "patch" if target.resource.type_id.is_custom() => &PATCHES[..3],
             "patch" => &PATCHES,
             _ => &["*/*"],
@@ -381,7 +383,7 @@ fn operation_word(verb: &str) -> &str {
     }
 }
 
-/// `AppsV1NamespacedDeployment`.
+/// Returns the suffix of a resource's operation IDs, such as `AppsV1NamespacedDeployment`.
 fn operation_id(resource: &Resource, in_namespace: bool) -> String {
     let GroupVersion { group, version } = &resource.gvk.group_version;
     let group: String = match group.split('.').next() {

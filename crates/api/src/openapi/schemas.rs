@@ -1,4 +1,4 @@
-//! `components.schemas`: every type that the paths name, and the types that these reference.
+//! Generates `components.schemas`: every type that the paths refer to, directly or indirectly.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +13,7 @@ const INT_OR_STRING: &str = "io.k8s.apimachinery.pkg.util.intstr.IntOrString";
 const TIME: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.Time";
 const MICRO_TIME: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.MicroTime";
 
-/// The schemas of the types that are named, and of all that these refer to.
+/// Returns the schemas of the types in `kinds` and of all types reachable from them.
 pub(super) fn reachable(
     schema: &Schema,
     kinds: &Kinds,
@@ -42,7 +42,7 @@ pub(super) fn reachable(
     found
 }
 
-/// The types whose values are scalars, or anything.
+/// Returns the schemas of the named types that are scalars or have no fixed structure.
 fn scalars(descriptions: Descriptions<'_>) -> Map<String, Value> {
     [
         (PATCH, json!({"type": "object"})),
@@ -128,7 +128,7 @@ fn of_field(schema: &Schema, field: &Field) -> Value {
         property["default"] = json!({});
     }
     if !field.enumeration.is_empty() {
-        // The values of a list are its items'.
+        // For a list, the allowed values apply to its items.
         let target = if matches!(field.shape, Shape::List(_)) {
             &mut property["items"]
         } else {
@@ -166,7 +166,7 @@ fn of_field(schema: &Schema, field: &Field) -> Value {
 }
 
 fn of_shape(schema: &Schema, shape: &Shape) -> Value {
-    // A reference stands in `allOf`, because nothing may stand beside a `$ref`.
+    // Wrap references in `allOf`, because OpenAPI allows no other keywords beside a `$ref`.
     let all_of = |name: &str| json!({"allOf": [reference(name)]});
     match shape {
         Shape::String | Shape::Duration => json!({"type": "string"}),

@@ -1,4 +1,4 @@
-//! The OpenAPI v2 document, made from the v3 documents. It leaves out the parts of a schema that
+//! Derives the OpenAPI v2 document from the v3 documents, omitting the parts of a schema that
 //! version 2 cannot express.
 
 mod gnostic;
@@ -18,7 +18,8 @@ pub enum Encoding {
     Protobuf,
 }
 
-/// The one document for all group versions. Only one v3 document at a time is in memory as a value.
+/// Generates the single document that covers all group versions. Only one v3 document is held in
+/// memory as a value at a time.
 pub fn document(
     documents: &mut dyn Iterator<Item = Value>,
     server_version: &str,
@@ -43,6 +44,7 @@ pub fn document(
             .as_object_mut()
             .into_iter()
             .flatten();
+        // Shared types appear in many v3 documents, but must be defined only once.
         for (name, schema) in schemas.filter(|(name, _)| defined.insert((*name).clone())) {
             lower_definition(schema);
             match encoding {
@@ -75,7 +77,7 @@ fn take(value: &mut Value, name: &str) -> Value {
         .unwrap_or_default()
 }
 
-/// The media types of a body, and its schema.
+/// Removes a body's `content` and returns its media types and its schema.
 fn lower_content(body: &mut Value) -> (Value, Value) {
     let Value::Object(content) = take(body, "content") else {
         return Default::default();
@@ -113,6 +115,7 @@ fn lower_path(item: &mut Value) {
             operation["produces"],
             operation["responses"]["200"]["schema"],
         ) = lower_content(&mut operation["responses"]["200"]);
+        // Version 2 has no `requestBody`, and describes the body as a parameter instead.
         let mut body = take(operation, "requestBody");
         if body.is_object() {
             (operation["consumes"], body["schema"]) = lower_content(&mut body);
@@ -128,7 +131,7 @@ fn lower_path(item: &mut Value) {
 }
 
 fn lower_definition(schema: &mut Value) {
-    // Kubernetes publishes a kind that keeps unknown fields as a bare object.
+    // Kubernetes publishes a kind that preserves unknown fields as a bare object.
     if schema["x-kubernetes-preserve-unknown-fields"] == true
         && let Some(keywords) = schema.as_object_mut()
     {
@@ -152,8 +155,8 @@ fn lower_definition(schema: &mut Value) {
     schema["type"] = kind;
 }
 
-/// A client that validates by version 2 must accept every valid object, so a schema only gets
-/// weaker here.
+/// Converts a schema to version 2. The schema may only become more permissive, because a client
+/// that validates against it must accept every valid object.
 fn lower_schema(schema: &mut Value) {
     if let Some(target) = schema["$ref"]
         .as_str()
@@ -164,6 +167,7 @@ fn lower_schema(schema: &mut Value) {
             .into();
     }
     if let Value::Array(mut required) = take(schema, "required") {
+        // Version 2 has no `nullable`, so a field that may be null must not be required.
         required.retain(|name| {
             schema["properties"][name.as_str().unwrap_or_default()]["nullable"] != true
         });

@@ -1,12 +1,12 @@
-//! How Go's `fmt` prints a decoded JSON value with `%v`: some messages of Kubernetes quote values
-//! that way.
+//! Formats decoded JSON values like `%v` in Go's `fmt`, because some Kubernetes messages quote
+//! values that way.
 
 use std::fmt::Write;
 
 use serde_json::Value;
 
-/// A value as `fmt.Sprintf("%v", value)` prints it: `map[a:1 b:[x y]]`, keys sorted, texts bare,
-/// null as `<nil>`.
+/// Formats a value like `fmt.Sprintf("%v", value)`, as in `map[a:1 b:[x y]]`. Keys are sorted,
+/// strings are unquoted, and null is `<nil>`.
 pub fn go_print(value: &Value) -> String {
     let mut out = String::new();
     write_value(value, &mut out);
@@ -46,8 +46,8 @@ fn write_value(value: &Value, out: &mut String) {
     }
 }
 
-/// Whole numbers stay whole; others take Go's `%v`: the shortest digits, with an exponent below
-/// 1e-4 and from 1e21 on.
+/// Writes integers as they are, and floats like Go's `%v`: with the fewest digits, and with an
+/// exponent below 1e-4 and from 1e21 up.
 fn write_number(number: &serde_json::Number, out: &mut String) {
     let float = match number.as_f64() {
         Some(float) if number.is_f64() => float,

@@ -1,5 +1,5 @@
-//! JSON patch (RFC 6902), with the bounds that a server needs: a few operations can double a value
-//! at each step, or wrap it.
+//! JSON patch (RFC 6902) with the limits that a server needs, because some operations can double a
+//! value's size or increase its depth at every step.
 
 use json_patch::{AddOperation, PatchOperation, patch_unsafe};
 use serde::Deserialize;
@@ -8,31 +8,31 @@ use serde_json::Value;
 use super::{PatchError, unexpected};
 use crate::object::{DEPTH_MAX, is_deeper_than};
 
-/// How many operations one patch may have: Kubernetes' own bound, against patches that cost far
-/// more than their size.
+/// The maximum number of operations in a patch, as in Kubernetes. It guards against patches that
+/// cost far more than their size suggests.
 pub const OPERATIONS_MAX: usize = 10_000;
-/// How many bytes of JSON the `copy` operations of one patch may make, roughly: Kubernetes' own
-/// bound. Moves to a deeper place count, too, because each of them is measured.
+/// The approximate number of JSON bytes that the `copy` operations of one patch may create, as in
+/// Kubernetes. Moves to a deeper path also count, because the moved value must be measured.
 pub const COPIED_BYTES_MAX: usize = 3 << 20;
-/// How many elements of lists the operations of one patch may shift, all together: each insertion
-/// moves the later elements.
+/// The total number of list elements that one patch may shift. Each insertion moves all later
+/// elements.
 const SHIFTED_MAX: usize = 64 << 20;
 
-/// The value that a JSON patch makes of another one; nothing is changed when one of its operations
-/// fails.
+/// Returns `value` with a JSON patch applied. If any operation fails, the whole patch fails.
 ///
 /// The result nests at most [`DEPTH_MAX`] levels, or as many as `value` already does.
 ///
 /// # Errors
 ///
-/// [`PatchError::Malformed`] where the patch is no list of operations,
-/// [`PatchError::TooManyOperations`], and [`PatchError::Rejected`] where an operation fails or goes
-/// beyond a bound.
+/// Returns [`PatchError::Malformed`] if the patch is not a list of operations,
+/// [`PatchError::TooManyOperations`] if it is too long, and [`PatchError::Rejected`] if an
+/// operation fails or exceeds a limit.
 pub fn json_patch(value: &Value, patch: &Value) -> Result<Value, PatchError> {
     json_patch_traced(value, patch).map_err(|(error, _)| error)
 }
 
-/// Like [`json_patch()`]. An error comes with the operation that failed, if a well-formed one did.
+/// Like [`json_patch()`], but an error also includes the operation that failed, if it was
+/// well-formed.
 pub fn json_patch_traced<'p>(
     value: &Value,
     patch: &'p Value,
@@ -65,6 +65,8 @@ pub fn json_patch_traced<'p>(
             budget
                 .take(&patched, &operation)
                 .ok_or((PatchError::Rejected, Some(given)))?;
+            // `patch_unsafe` does not roll back on failure, which is fine because `patched` is a
+            // copy.
             patch_unsafe(&mut patched, &[operation])
                 .map_err(|_| (PatchError::Rejected, Some(given)))?;
         }
@@ -72,9 +74,9 @@ pub fn json_patch_traced<'p>(
     Ok(patched)
 }
 
-/// The operation as the library that Kubernetes uses takes it: a member that is absent counts as
-/// null. So a test for null passes there, `replace` sets the member, and `copy` copies a null.
-/// `None` where nothing is left to do.
+/// Adapts an operation to match the library that Kubernetes uses, which treats an absent member as
+/// null. A test for null then passes, `replace` sets the member, and `copy` copies a null. Returns
+/// `None` if there is nothing left to do.
 fn as_kubernetes(value: &Value, operation: PatchOperation) -> Option<PatchOperation> {
     let is_member = |path: &str| value.pointer(parent(path)).is_some_and(Value::is_object);
     let is_absent = |path: &str| value.pointer(path).is_none();
@@ -107,7 +109,7 @@ struct Budget {
 }
 
 impl Budget {
-    /// Charges for an operation before it is carried out; `None` where it goes beyond a bound.
+    /// Charges for an operation before it runs. Returns `None` if it would exceed a limit.
     fn take(&mut self, value: &Value, operation: &PatchOperation) -> Option<()> {
         match operation {
             PatchOperation::Add(add) => {
@@ -125,7 +127,7 @@ impl Budget {
                 let to = moved.path.as_str();
                 self.shift(value, from)?;
                 self.shift(value, to)?;
-                // At the same depth as before or above it, the value fits as it did.
+                // A value that moves no deeper than before still fits.
                 if levels(to) <= levels(from) {
                     Some(())
                 } else {
@@ -138,12 +140,12 @@ impl Budget {
 
     /// Charges for a value that is measured or copied, to be placed at a path.
     fn place(&mut self, value: &Value, path: &str) -> Option<()> {
-        // Its depth comes first: measuring goes as deep as the value does.
+        // Check the depth first, because measuring recurses as deep as the value goes.
         fits_at(value, path)?;
         spend(value, &mut self.copied)
     }
 
-    /// Charges for the elements of a list behind the one that a path names.
+    /// Charges for shifting the list elements after the one that `path` refers to.
     fn shift(&mut self, value: &Value, path: &str) -> Option<()> {
         let Some(Value::Array(items)) = value.pointer(parent(path)) else {
             return Some(());
@@ -165,7 +167,7 @@ fn parent(path: &str) -> &str {
     path.rfind('/').map_or("", |end| &path[..end])
 }
 
-/// How many levels are above the value that a path names.
+/// The number of levels above the value at `path`.
 fn levels(path: &str) -> usize {
     path.matches('/').count()
 }
@@ -175,7 +177,8 @@ fn fits_at(value: &Value, path: &str) -> Option<()> {
     (!is_deeper_than(value, left)).then_some(())
 }
 
-/// Takes the bytes of a value's JSON off a budget, roughly; `None` as soon as they are too many.
+/// Subtracts the approximate JSON size of a value from a budget. Returns `None` as soon as the
+/// budget runs out.
 pub(super) fn spend(value: &Value, left: &mut usize) -> Option<()> {
     let own = match value {
         Value::String(text) => text.len() + 2,

@@ -4,8 +4,8 @@ use serde_json::Value;
 
 use super::{PatchError, unexpected};
 
-/// The value that a merge patch makes of another one: null deletes, objects merge, everything else
-/// replaces.
+/// Returns `value` with a merge patch applied. Null deletes a field, objects are merged, and
+/// anything else replaces the old value.
 pub fn merge_patch(value: &Value, patch: &Value) -> Result<Value, PatchError> {
     if !patch.is_object() {
         return Err(unexpected(patch, "map[string]interface {}"));

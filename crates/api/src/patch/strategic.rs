@@ -1,7 +1,7 @@
 //! Strategic merge patch: a merge patch that knows which lists merge, and by which key.
 //!
-//! The rules are those of Kubernetes' `strategicpatch`: they are not written down elsewhere, and
-//! `kubectl apply` computes its patches against them. Directives are the keys `$patch`,
+//! The rules follow Kubernetes' `strategicpatch` package. They are not specified anywhere else, and
+//! `kubectl apply` computes its patches against them. The directives are the keys `$patch`,
 //! `$retainKeys`, `$setElementOrder/<field>` and `$deleteFromPrimitiveList/<field>`.
 
 mod order;
@@ -16,8 +16,8 @@ use super::json::spend;
 use super::{PatchError, go_print, unexpected};
 use crate::schema::{Field, PatchStrategy, Schema, Shape, TypeId};
 
-/// The work of one patch: pairs of items that it may compare, plus bytes that it copies. Merging
-/// two lists is quadratic.
+/// The work limit for one patch, counted as pairs of items compared plus bytes copied. Merging two
+/// lists takes quadratic time.
 const WORK_MAX: usize = 32 << 20;
 
 const PATCH: &str = "$patch";
@@ -25,7 +25,7 @@ const RETAIN_KEYS: &str = "$retainKeys";
 const SET_ELEMENT_ORDER: &str = "$setElementOrder";
 const DELETE_FROM_PRIMITIVE_LIST: &str = "$deleteFromPrimitiveList";
 
-/// The value that a strategic merge patch makes of another one of a type.
+/// Returns `original`, which has the type `type_id`, with a strategic merge patch applied.
 pub fn strategic_merge(
     schema: &Schema,
     type_id: TypeId,
@@ -49,18 +49,19 @@ pub fn strategic_merge(
 struct Lookup<'a> {
     shape: &'a Shape,
     strategy: PatchStrategy,
-    /// The merge key; empty where none is declared.
+    /// The merge key, or empty if none is declared.
     key: &'a str,
 }
 
 struct Merger<'a> {
     schema: &'a Schema,
-    /// The rest of [`WORK_MAX`].
+    /// How much of [`WORK_MAX`] remains.
     work: Cell<usize>,
 }
 
 impl<'a> Merger<'a> {
-    /// Pays for copying lists, and for comparing their items and `others` more with each other.
+    /// Charges for copying `lists`, and for comparing all pairs among their items and `others`
+    /// additional items.
     fn charge(&self, lists: &[&[Value]], others: usize) -> Result<(), PatchError> {
         let count = others + lists.iter().map(|list| list.len()).sum::<usize>();
         let mut left = self
@@ -126,6 +127,8 @@ impl<'a> Merger<'a> {
             self.charge(&[retained], original.len() + patch.len())?;
         }
         retain_keys(&mut original, patch)?;
+        // An order directive also merges its list, so the loop below skips the keys that it has
+        // handled.
         let done = self.set_element_orders(&mut original, patch, shape)?;
         for (key, value) in patch {
             if key == RETAIN_KEYS || done.contains(key.as_str()) {
@@ -192,6 +195,7 @@ impl<'a> Merger<'a> {
             return Ok(original);
         };
         if !maps {
+            // Lists of scalars merge as sets.
             let mut merged: Vec<Value> = Vec::with_capacity(original.len() + patch.len());
             for value in original.iter().chain(patch) {
                 if !merged.contains(value) {
@@ -231,8 +235,8 @@ impl<'a> Merger<'a> {
         order::arrange(merged, &patch, &original, field.key)
     }
 
-    /// Carries out every `$setElementOrder/<field>`, together with the list of that field. Returns
-    /// the keys of the patch that it used.
+    /// Applies every `$setElementOrder/<field>` together with that field's list. Returns the patch
+    /// keys that it consumed.
     fn set_element_orders<'p>(
         &self,
         original: &mut Map<String, Value>,
@@ -289,8 +293,8 @@ impl<'a> Merger<'a> {
     }
 }
 
-/// Takes the items with a `$patch` directive out of a list's patch: `delete` drops the matching
-/// items, `replace` drops everything.
+/// Applies and removes the items with a `$patch` directive in a list's patch. `delete` drops the
+/// matching items, and `replace` drops all original items.
 fn special_items<'p>(
     mut original: Vec<Value>,
     patch: &'p [Value],
@@ -342,8 +346,8 @@ fn key_of<'v>(item: &'v Value, key: &str) -> Result<&'v Value, PatchError> {
         .ok_or_else(|| PatchError::no_merge_key(item, key))
 }
 
-/// `$retainKeys`: deletes the keys that it does not name; a patch that sets something else
-/// contradicts itself.
+/// Applies `$retainKeys` by deleting the keys that it does not list. A patch that sets any other
+/// key contradicts itself and is rejected.
 fn retain_keys(
     original: &mut Map<String, Value>,
     patch: &Map<String, Value>,
@@ -366,7 +370,7 @@ fn retain_keys(
     Ok(())
 }
 
-/// `$deleteFromPrimitiveList/<field>`: takes scalars out of a list.
+/// Applies `$deleteFromPrimitiveList/<field>` by removing scalars from a list.
 fn delete_from_list(
     original: &mut Map<String, Value>,
     directive: &str,
@@ -393,13 +397,13 @@ fn list_of(value: Option<Value>) -> Result<Option<Vec<Value>>, PatchError> {
     }
 }
 
-/// A value of the patch that meets nothing to merge with: without nulls, and without any part that
+/// Prepares a patch value that has nothing to merge with, by removing nulls and any part that
 /// carries a directive.
 fn cleaned(mut value: Value) -> Option<Value> {
     clean(&mut value).then_some(value)
 }
 
-/// Cleans a value in place, and returns whether it stays.
+/// Cleans a value in place and returns whether to keep it.
 fn clean(value: &mut Value) -> bool {
     match value {
         Value::Object(map) if map.keys().any(|key| key == PATCH) => return false,

@@ -1,4 +1,4 @@
-//! Cases of the three patches; the refusals' texts are those of a real API server.
+//! Tests of the three patch types. The expected error messages come from a real API server.
 
 use serde_json::{Value, json};
 
@@ -14,7 +14,7 @@ fn strategic(kind: &str, original: Value, patch: Value) -> Result<Value, PatchEr
     strategic_merge(&schema, type_id, &original, &patch)
 }
 
-/// One pod spec merged into another one.
+/// Merges one pod spec into another.
 #[track_caller]
 fn check(original: Value, patch: Value, merged: Value) {
     let result = strategic(
@@ -106,7 +106,7 @@ fn a_patch_that_doubles_a_value_at_each_step_is_refused_before_it_is_large() {
         json_patch(&json!({}), &operations.into()),
         Err(PatchError::Rejected)
     );
-    // As many copies of something small are fine.
+    // The same number of copies is fine if the value is small.
     let copies: Vec<Value> = (0..2_000)
         .map(|_| json!({"op": "copy", "from": "/b", "path": "/a/-"}))
         .collect();

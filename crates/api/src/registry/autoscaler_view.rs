@@ -1,7 +1,7 @@
-//! HorizontalPodAutoscalers as `autoscaling/v1` shows them. The store has `autoscaling/v2`.
+//! Converts HorizontalPodAutoscalers between `autoscaling/v1` and the stored `autoscaling/v2`.
 //!
-//! Version 1 has fields for CPU utilization only. Kubernetes' annotations carry the rest, so an old
-//! client's update loses nothing.
+//! Version 1 only has fields for CPU utilization. Kubernetes' annotations carry the rest, so an
+//! update from an old client loses nothing.
 
 use serde_json::{Map, Value, json};
 
@@ -11,14 +11,15 @@ use crate::json::list;
 use crate::resources::HORIZONTAL_POD_AUTOSCALERS;
 
 const PREFIX: &str = "autoscaling.alpha.kubernetes.io/";
-/// The fields that travel in annotations: parent, field, and the annotation's last part.
+/// The fields that are carried in annotations, as parent, field and annotation suffix.
 const CARRIED: [(&str, &str, &str); 4] = [
     ("spec", "metrics", "metrics"),
     ("spec", "behavior", "behavior"),
     ("status", "currentMetrics", "current-metrics"),
     ("status", "conditions", "conditions"),
 ];
-/// The two lists of metrics: parent, field, and the word for their values.
+/// The two lists of metrics, as parent, field and the name of the field that holds each metric's
+/// value.
 const METRICS: [(&str, &str, &str); 2] = [
     ("spec", "metrics", "target"),
     ("status", "currentMetrics", "current"),
@@ -57,6 +58,7 @@ pub(super) fn to_v1(object: &mut Value) {
         object[parent][format!("{side}CPUUtilizationPercentage")] = percent;
     }
     for (parent, field, name) in CARRIED {
+        // Discard any stored annotation, so that it always reflects the field.
         take_annotation(object, name);
         let value = take(object, parent, field);
         if value.is_object() || !list(&value).is_empty() {
@@ -83,6 +85,7 @@ pub(super) fn to_v2(object: &mut Value) {
     for (parent, field, side) in METRICS {
         let percent = take(object, parent, &format!("{side}CPUUtilizationPercentage"));
         let mut metrics = list(&object[parent][field]).to_vec();
+        // A status annotation already includes the CPU metric. The spec annotation does not.
         if !percent.is_null() && (parent == "spec" || metrics.is_empty()) {
             let cpu = json!({"type": "Resource", "resource": {"name": "cpu", format!("{side}AverageUtilization"): percent}});
             metrics.push(convert_metric(&cpu, side, To::V2));
@@ -94,8 +97,8 @@ pub(super) fn to_v2(object: &mut Value) {
     }
 }
 
-/// An annotation is free text, so it passes the schema like a request. Kubernetes drops one that
-/// does not decode.
+/// Parses an annotation. It can hold any string, so it is decoded against the schema like a
+/// request. Kubernetes drops an annotation that fails to decode.
 fn read(parent: &str, field: &str, text: &str) -> Option<Value> {
     let value = convert(field, serde_json::from_str(text).ok()?, To::V2);
     let registry = Registry::builtin();
@@ -141,7 +144,8 @@ fn convert(field: &str, value: Value, to: To) -> Value {
     }
 }
 
-/// The annotation of a behavior has Go's field names, which start with a capital.
+/// Converts the case of field names. The behavior annotation uses Go's field names, which are
+/// capitalized.
 fn recased(value: Value, to: To) -> Value {
     let field = |(mut name, value): (String, Value)| {
         match (name.get_mut(..1), to) {
@@ -175,6 +179,7 @@ fn convert_metric(metric: &Value, side: &str, to: To) -> Value {
         } else {
             format!("{side}AverageValue")
         };
+        // Each pair is a path in version 2 and the flat field name in version 1.
         let names: [(&[&str], &str); 8] = [
             (&["name"], "name"),
             (&["container"], "container"),
@@ -205,6 +210,7 @@ fn convert_metric(metric: &Value, side: &str, to: To) -> Value {
                     .fold(&mut *into, |value, name| &mut value[name]) = value.clone();
             }
         }
+        // Version 1 has no target type, so infer it from the value that is set.
         if to == To::V2 && side == "target" {
             let types = [
                 ("averageUtilization", "Utilization"),

@@ -1,7 +1,7 @@
-//! A CustomResourceDefinition as the registry holds it: names, versions and conditions.
+//! The registry's view of a CRD: its names, versions and conditions.
 //!
-//! The schemas stay in the stored bytes until a request needs them, so an unused definition costs
-//! little more than its JSON.
+//! The schemas stay in the stored bytes until a request needs them, so an unused CRD costs little
+//! more than its JSON.
 
 use std::any::Any;
 use std::cmp::Reverse;
@@ -58,16 +58,16 @@ pub struct Definition {
     pub names: Value,
     /// `status`.
     pub status: Value,
-    /// `spec.versions`, in their order; empty until the definition is established.
+    /// The entries of `spec.versions`, in order. Empty until the CRD is established.
     pub versions: Vec<DefinedVersion>,
     compiled: OnceLock<Arc<dyn Any + Send + Sync>>,
 }
 
-/// One version of an established definition.
+/// One version of an established CRD.
 #[derive(Debug)]
 pub struct DefinedVersion {
     /// The resource, under its accepted names. Its `type_id` is valid in the table that
-    /// [`Schema::of_custom`] makes.
+    /// [`Schema::of_custom`] creates.
     pub resource: Resource,
     /// Whether clients can use this version.
     pub served: bool,
@@ -76,13 +76,12 @@ pub struct DefinedVersion {
 }
 
 impl Definition {
-    /// The finalizer that holds a definition until its objects are gone.
+    /// The finalizer that keeps a CRD until its objects are deleted.
     pub const FINALIZER: &str = "customresourcecleanup.apiextensions.k8s.io";
     /// The annotation that links to the approval of an API of the Kubernetes project.
     pub const APPROVAL: &str = "api-approved.kubernetes.io";
 
-    /// Whether a group belongs to the Kubernetes project, so that its definitions need
-    /// [`Self::APPROVAL`].
+    /// Whether a group belongs to the Kubernetes project, so that its CRDs need [`Self::APPROVAL`].
     pub fn needs_approval(group: &str) -> bool {
         let mut labels = group.rsplit('.');
         matches!(
@@ -95,7 +94,7 @@ impl Definition {
     ///
     /// # Errors
     ///
-    /// When the CRD has a bundle without a certificate.
+    /// Fails if the CRD has a bundle without a certificate.
     pub fn check_ca_bundle(crd: &Value) -> Result<(), CaBundleError> {
         pem::check_ca_bundle(&crd["spec"]["conversion"]["webhook"]["clientConfig"]["caBundle"])
     }
@@ -114,6 +113,8 @@ impl Definition {
             versions: Vec::new(),
             compiled: OnceLock::new(),
         };
+        // A CRD is served only once it is established, and only under names that have been
+        // accepted.
         if definition.has_condition("Established") && !definition.accepted_name("kind").is_empty() {
             definition.versions = definition.read_versions(&head["spec"]);
         }
@@ -190,8 +191,8 @@ impl Definition {
             .any(|found| found["type"] == name && found["status"] == "True")
     }
 
-    /// Whether the CRD has all the names of its `spec`, and is established or only [waits for a
-    /// CA](Self::waits_for_ca_bundle).
+    /// Whether all names in the CRD's `spec` are accepted, and the CRD is established or only
+    /// [waiting for a CA](Self::waits_for_ca_bundle).
     pub fn is_accepted(&self) -> bool {
         self.names == self.status["acceptedNames"]
             && self.has_condition("NamesAccepted")
@@ -199,19 +200,19 @@ impl Definition {
     }
 
     /// Whether an invalid `caBundle` keeps the CRD from being established. Many manifests have a
-    /// placeholder there, which an injector replaces later. A CRD that is established stays so.
+    /// placeholder there, which an injector replaces later. An established CRD stays established.
     pub fn waits_for_ca_bundle(&self) -> bool {
         !self.has_condition("Established")
             && Self::check_ca_bundle(&self.object.fields(CONVERSION)).is_err()
     }
 
-    /// The message about a name of the current `spec` that another definition has.
+    /// Returns the message about a name in the current `spec` that another CRD already uses.
     pub fn conflict(&self) -> Option<&str> {
         let mut conditions = list(&self.status["conditions"]).iter();
         let message =
             conditions.find(|found| found["type"] == "NamesAccepted" && found["status"] == "False")?["message"]
                 .as_str()?;
-        // The condition may still be about a name that the `spec` has given up.
+        // The condition may still refer to a name that has since been removed from the `spec`.
         let name = message.split('"').nth(1)?;
         let mut wanted = self
             .names
@@ -221,7 +222,8 @@ impl Definition {
         wanted.any(|wanted| wanted == name).then_some(message)
     }
 
-    /// A field of `status.acceptedNames`, such as `listKind`; empty until the name is accepted.
+    /// Returns a field of `status.acceptedNames`, such as `listKind`. It is empty until the name is
+    /// accepted.
     pub fn accepted_name(&self, field: &str) -> &str {
         self.status["acceptedNames"][field]
             .as_str()
@@ -244,12 +246,12 @@ impl Definition {
             .map(|version| &version.resource)
     }
 
-    /// The API server's compiled form of this definition. The first call makes it, and it lives as
-    /// long as the definition.
+    /// Returns the API server's compiled form of this CRD. The first call compiles it, and the
+    /// result is cached for the lifetime of `self`.
     ///
     /// # Panics
     ///
-    /// When two calls ask for different types.
+    /// Panics if two calls ask for different types.
     pub fn compiled<T: Any + Send + Sync>(&self, compile: impl FnOnce() -> T) -> Arc<T> {
         let compiled = Arc::clone(self.compiled.get_or_init(|| Arc::new(compile())));
         compiled
@@ -262,7 +264,7 @@ impl Definition {
     }
 }
 
-/// A definition's name is `<plural>.<group>`.
+/// Splits a CRD name, which has the form `<plural>.<group>`.
 pub(super) fn group_and_plural(name: &str) -> (&str, &str) {
     let (plural, group) = name.split_once('.').unwrap_or((name, ""));
     (group, plural)

@@ -1,12 +1,12 @@
-//! Events as `events.k8s.io/v1` shows them: the same objects as core/v1's, with other names for
-//! some fields.
+//! The `events.k8s.io/v1` view of Events. They are the same objects as in core/v1, but some fields
+//! have different names.
 
 use serde_json::{Map, Value};
 
 use super::{Resource, autoscaler_view};
 use crate::resources::EVENTS;
 
-/// The names of a field in core/v1, the stored form, and in events.k8s.io/v1.
+/// Pairs of field names in core/v1, which is the stored form, and in events.k8s.io/v1.
 const NAMES: [(&str, &str); 7] = [
     ("count", "deprecatedCount"),
     ("firstTimestamp", "deprecatedFirstTimestamp"),
@@ -18,8 +18,8 @@ const NAMES: [(&str, &str); 7] = [
 ];
 
 impl Resource {
-    /// Turns an object of this resource into the stored form; only a view (see [`Self::is_view`])
-    /// changes it.
+    /// Converts an object of this resource to the stored form. Does nothing unless
+    /// [`Self::is_view`] is true.
     pub fn to_stored(&self, object: &mut Value) {
         if self.is_autoscaler_v1() {
             return autoscaler_view::to_v2(object);
@@ -27,7 +27,8 @@ impl Resource {
         self.rename(object, |(stored, shown)| (shown, stored));
     }
 
-    /// Turns the stored form into an object of this resource; only a view changes it.
+    /// Converts the stored form to an object of this resource. Does nothing unless
+    /// [`Self::is_view`] is true.
     pub fn from_stored(&self, object: &mut Value) {
         if self.is_autoscaler_v1() {
             return autoscaler_view::to_v1(object);

@@ -1,10 +1,11 @@
-//! Reads the table of the built-in kinds, `builtin.tsv`: one kind a line, in discovery order, in
-//! columns:
+//! Parses `builtin.tsv`, which lists one built-in kind per line in discovery order.
 //!
-//! group, version, plural, singular, kind, scope, short names, categories, verbs, subresources
-//! (`name=[group/version.]Kind:verbs`, joined by `;`, the group left out where it is the kind's
-//! own). Then follow the storage version hash, `1` where a PUT creates, and the group that its
-//! objects are stored under.
+//! The first columns are group, version, plural, singular, kind, scope, short names, categories,
+//! verbs and subresources. Subresources have the form `name=[group/version.]Kind:verbs` and are
+//! joined by `;`. Their group is omitted if it is the kind's own.
+//!
+//! The last columns are the storage version hash, `1` if a PUT creates the object, and the group
+//! under which the objects are stored.
 
 use std::borrow::Cow;
 
@@ -12,8 +13,8 @@ use super::{Resource, Subresource};
 use crate::schema::{Schema, TypeId};
 use crate::{GroupResource, GroupVersion, Gvk};
 
-/// Reads the rows that `served.txt` names. Both files are part of the program, so a malformed line
-/// panics.
+/// Parses the rows that `served.txt` lists. Both files are compiled into the binary, so a malformed
+/// line panics.
 pub(super) fn parse(text: &'static str, schema: &Schema) -> Vec<Resource> {
     let lines = |text: &'static str| {
         text.lines()
@@ -113,7 +114,8 @@ fn subresource(entry: &str, parent: &GroupVersion) -> Subresource {
     let (kind, verbs) = rest
         .split_once(':')
         .unwrap_or_else(|| panic!("{entry:?} has no verbs"));
-    // A group may have dots in it (`authentication.k8s.io/v1.TokenRequest`), a kind has none.
+    // Split at the last dot: a group may contain dots (`authentication.k8s.io/v1.TokenRequest`),
+    // but a kind cannot.
     let (group_version, kind) = match kind.rsplit_once('.') {
         Some((group_version, kind)) => (
             GroupVersion::parse(group_version)

@@ -1,4 +1,4 @@
-//! The schema table of a custom resource, made from its structural OpenAPI schema.
+//! Builds the schema table of a custom resource from its structural OpenAPI schema.
 //!
 //! The table says which fields exist and how they merge. The API server checks the values against
 //! the OpenAPI schema itself.
@@ -8,10 +8,11 @@ use serde_json::Value;
 use super::{Field, ListType, Schema, Shape, Type, TypeId};
 
 impl Schema {
-    /// The type of the whole custom object. All ids from this one on are custom.
+    /// The root type of a custom object. This ID and all higher ones are custom.
     pub const CUSTOM_ROOT: TypeId = TypeId(1 << 24);
 
-    /// The built-in types, and the types of one `openAPIV3Schema` from [`Self::CUSTOM_ROOT`] on.
+    /// Creates a table with the built-in types and those of one `openAPIV3Schema`, whose IDs start
+    /// at [`Self::CUSTOM_ROOT`].
     pub fn of_custom(root: &Value) -> Self {
         let builtin = Self::builtin();
         let metadata = builtin
@@ -26,7 +27,7 @@ impl Schema {
             root["x-kubernetes-preserve-unknown-fields"] == true,
             true,
         );
-        // Managers own parts of the metadata, so the whole object is never one value.
+        // Managers own parts of the metadata, so the root object is never atomic.
         builder.types[0].atomic = false;
         Self {
             custom: Some((builtin, builder.types)),
@@ -49,6 +50,7 @@ struct Builder {
 
 impl Builder {
     fn object(&mut self, node: &Value, preserves: bool, is_resource: bool) -> Shape {
+        // Reserve the slot before visiting nested objects, so that the root gets the first ID.
         let index = self.types.len();
         self.types.push(Type::default());
         let mut made = Type {
@@ -70,7 +72,7 @@ impl Builder {
         }
         made.additional = match &node["additionalProperties"] {
             values @ Value::Object(_) => Some(Box::new(self.field("", values))),
-            // With `false` the entries stay too, so that validation refuses them.
+            // Keep the entries even with `false`, so that validation can reject them.
             values if preserves || values.is_boolean() => Some(Box::new(optional("", Shape::Any))),
             _ => None,
         };

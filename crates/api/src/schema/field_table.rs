@@ -1,11 +1,11 @@
-//! The fields of a type by name. Every walker looks up each field of each object here, so the
-//! search compares numbers.
+//! Looks up a type's fields by name. This happens for every field of every object, so the search
+//! compares integers instead of strings.
 
 use std::ops::Index;
 
 use super::Field;
 
-/// The fields of a type, in the order of their names.
+/// The fields of a type, sorted by name.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct FieldTable {
     /// The [`prefix`] of each field's name.
@@ -13,7 +13,8 @@ pub struct FieldTable {
     fields: Vec<Field>,
 }
 
-/// The first eight bytes of a name. Names with different prefixes sort as these numbers do.
+/// Packs the first eight bytes of a name into an integer. Names with different prefixes sort in the
+/// same order as these integers.
 fn prefix(name: &str) -> u64 {
     match name.as_bytes().first_chunk::<8>() {
         Some(bytes) => u64::from_be_bytes(*bytes),
@@ -25,14 +26,14 @@ fn prefix(name: &str) -> u64 {
 }
 
 impl FieldTable {
-    /// The field of this name.
+    /// Looks up a field by name.
     pub fn get(&self, name: &str) -> Option<&Field> {
         let wanted = prefix(name);
         let found = &self.fields[self.prefixes.binary_search(&wanted).ok()?];
         if found.name == name {
             return Some(found);
         }
-        // Several names share the prefix.
+        // Several names may share the prefix, so fall back to comparing whole names.
         self.position(name).ok().map(|at| &self.fields[at])
     }
 
@@ -41,7 +42,8 @@ impl FieldTable {
             .binary_search_by(|field| field.name.as_str().cmp(name))
     }
 
-    /// Adds a field, or replaces the one of its name. Fields that come in order move no others.
+    /// Adds a field, replacing any with the same name. Inserting in sorted order avoids moving
+    /// other fields.
     pub fn insert(&mut self, field: Field) {
         match self.position(&field.name) {
             Ok(at) => self.fields[at] = field,
@@ -57,7 +59,7 @@ impl FieldTable {
         self.fields.is_empty()
     }
 
-    /// The fields.
+    /// Iterates over the fields in the order of their names.
     pub fn values(&self) -> std::slice::Iter<'_, Field> {
         self.fields.iter()
     }

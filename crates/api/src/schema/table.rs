@@ -1,29 +1,30 @@
-//! Reads the compact table of the built-in types, `builtin.tsv`.
+//! Parses `builtin.tsv`, the compact table of built-in types.
 //!
-//! A line that starts at the margin is a type: its name (`core.v1.Pod`, without `io.k8s.api.`). An
-//! `a` in a second column makes its objects one value under apply. The lines under it start with a
-//! tab and are its fields, one a line, in columns:
+//! An unindented line declares a type by its name without `io.k8s.api.`, such as `core.v1.Pod`. An
+//! `a` in the second column makes the type atomic under apply. The following lines start with a tab
+//! and declare one field each, in these columns:
 //!
-//! 1. the JSON name, or `+` for a message that protobuf nests and JSON does not (then: its number,
-//!    and `number=name,...`). `=` stands for such a message that nests another (then: its number,
-//!    and its type)
-//! 2. the shape: `string`, `bytes`, `int32`, `int64`, `number`, `boolean`, `quantity`,
+//! 1. The JSON name. A `+` instead marks a message that is nested in protobuf but inlined in
+//!    JSON, and is followed by its number and `number=name,...`. An `=` marks such a message that
+//!    nests another one, and is followed by its number and its type.
+//! 2. The shape: `string`, `bytes`, `int32`, `int64`, `number`, `boolean`, `quantity`,
 //!    `int-or-string`, `time`, `micro-time`, `any`, `schema-or` (a JSON schema, a boolean or a
-//!    list). Otherwise the name of a type, `[shape]` a list, `{shape}` a map
-//! 3. letters: `r` required, `p` a pointer in Go, `o` omitempty, `z` omitzero, `x` of a disabled
-//!    feature. Under apply, `a` is atomic and `g` is granular even for an atomic type
-//! 4. the protobuf number
-//! 5. how a list merges under apply: `set`, or `map:` and its keys; empty for atomic
-//! 6. how it merges under strategic merge patch: `merge`, `retainKeys`, `replace`, and `:` and the
-//!    merge key
-//! 7. the default, as JSON
-//! 8. the values of an enumeration, joined by commas
+//!    list), the name of a type, `[shape]` for a list, or `{shape}` for a map.
+//! 3. Flags: `r` for required, `p` for a Go pointer, `o` for omitempty, `z` for omitzero, and `x`
+//!    for a disabled feature. Under apply, `a` is atomic and `g` is granular even for an atomic
+//!    type.
+//! 4. The protobuf field number.
+//! 5. How a list merges under apply: `set`, `map:` followed by its keys, or empty for atomic.
+//! 6. The strategic merge patch strategy: `merge`, `retainKeys` or `replace`, optionally followed
+//!    by `:` and the merge key.
+//! 7. The default, as JSON.
+//! 8. The values of an enumeration, separated by commas.
 
 use std::collections::BTreeMap;
 
 use super::{Field, ListType, PatchStrategy, ProtoMember, Schema, Shape, Slot, Type, TypeId};
 
-/// Finds the lines of each type, and reads no field yet.
+/// Finds the lines of each type. Fields are parsed later, on first use.
 pub(super) fn index(text: &'static str) -> Schema {
     let mut names = Vec::new();
     let mut starts = Vec::new();
@@ -53,8 +54,8 @@ pub(super) fn index(text: &'static str) -> Schema {
     }
 }
 
-/// Reads one type. The table is part of the program and a test reads all of it, so a malformed line
-/// panics.
+/// Parses one type. A malformed line panics, because the table is compiled into the binary and a
+/// test parses all of it.
 pub(super) fn parse_type(lines: &str, schema: &Schema) -> Type {
     let head = lines.lines().next().unwrap_or_default();
     let (name, flag) = head.split_once('\t').unwrap_or((head, ""));
@@ -92,7 +93,7 @@ fn id(name: &str, schema: &Schema) -> TypeId {
         .unwrap_or_else(|| panic!("no type {name:?} in the table"))
 }
 
-/// The full name of a built-in type: `core.v1.Pod` is `io.k8s.api.core.v1.Pod`.
+/// Expands the name of a built-in type: `core.v1.Pod` becomes `io.k8s.api.core.v1.Pod`.
 pub fn full_name(short: &str) -> String {
     let prefix = match short.split('.').next() {
         Some("meta") => "io.k8s.apimachinery.pkg.apis.",

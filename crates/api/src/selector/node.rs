@@ -1,4 +1,4 @@
-//! Selectors of nodes. The scheduler, the node and the DaemonSet controller must agree on them.
+//! Node selectors, on which the scheduler, the node and the DaemonSet controller must agree.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use crate::typed::{List, NodeSelectorRequirement, NodeSelectorTerm, PodSpec};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RequiredNodes {
     selector: LabelSelector,
-    /// One of these must match; `None` without a required affinity.
+    /// At least one term must match. `None` if the pod has no required affinity.
     terms: Option<Vec<NodeTerm>>,
 }
 
@@ -25,7 +25,7 @@ impl RequiredNodes {
         }
     }
 
-    /// Whether the pod may run on the node of this name and these labels.
+    /// Whether the pod may run on a node with this name and these labels.
     pub fn matches(&self, name: &str, labels: &BTreeMap<String, String>) -> bool {
         self.selector.matches(labels)
             && self
@@ -35,7 +35,7 @@ impl RequiredNodes {
     }
 }
 
-/// One `nodeSelectorTerm`: all of its requirements must hold; a term without any matches nothing.
+/// One `nodeSelectorTerm`. All of its requirements must hold, and an empty term matches nothing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeTerm {
     labels: Vec<Requirement>,
@@ -52,7 +52,7 @@ impl NodeTerm {
         }
     }
 
-    /// Whether the term selects the node of this name and these labels.
+    /// Whether the term selects a node with this name and these labels.
     pub fn matches(&self, name: &str, labels: &BTreeMap<String, String>) -> bool {
         if self.labels.is_empty() && self.fields.is_empty() {
             return false;

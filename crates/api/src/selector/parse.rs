@@ -1,4 +1,4 @@
-//! The text forms of selectors.
+//! Parsers for the query string forms of selectors.
 
 use super::{FieldRequirement, Operator, ParseSelectorError, Requirement};
 
@@ -19,6 +19,7 @@ impl Token {
     }
 }
 
+// Two-character symbols come first, so that `!=` is not read as `!` and `=`.
 const SYMBOLS: [&str; 9] = ["==", "!=", "=", "!", ">", "<", "(", ")", ","];
 
 fn tokens(text: &str) -> Vec<Token> {
@@ -86,6 +87,7 @@ impl Parser {
         };
         self.next();
         let value = match self.peek() {
+            // `key=` is valid and selects the empty value.
             Token::Symbol(",") | Token::End => String::new(),
             Token::Word(word) => {
                 self.next();
@@ -124,6 +126,7 @@ impl Parser {
                         other => return Err(found(&other, ", or )")),
                     }
                 }
+                // As in Kubernetes, an empty item, as in `()` or `(a,)`, is the empty value.
                 Token::Symbol(",") => values.push(String::new()),
                 Token::Symbol(")") => {
                     values.push(String::new());

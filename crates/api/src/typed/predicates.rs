@@ -1,5 +1,4 @@
-//! The questions that several crates ask of pods, nodes and other objects. Each has its one answer
-//! here.
+//! Predicates and lookups on pods, nodes and other objects that several crates share.
 
 use std::net::IpAddr;
 
@@ -39,7 +38,7 @@ impl<'a> AnyObject<'a> {
 }
 
 impl<'a> List<'a, Condition<'a>> {
-    /// The condition of a type. Without one, all fields of the result are absent.
+    /// Finds the condition of a type. If there is none, all fields of the result are absent.
     pub fn of_type(mut self, r#type: &str) -> Condition<'a> {
         self.find(|condition| condition.r#type() == r#type)
             .unwrap_or(Condition(&Value::Null))
@@ -47,7 +46,7 @@ impl<'a> List<'a, Condition<'a>> {
 }
 
 impl Condition<'_> {
-    /// Whether its status is `True`.
+    /// Whether the condition's status is `True`.
     pub fn is_true(self) -> bool {
         self.status() == "True"
     }
@@ -79,7 +78,7 @@ impl Pod<'_> {
         self.status().ready().is_true()
     }
 
-    /// Whether the pod has ended for good.
+    /// Whether the pod has terminated permanently.
     pub fn is_terminal(self) -> bool {
         pod::is_terminal(self.status().phase())
     }
@@ -91,21 +90,21 @@ impl<'a> PodSpec<'a> {
         self.init_containers().chain(self.containers())
     }
 
-    /// The names of the ConfigMaps that volumes and variables read. A name may repeat.
+    /// The names of the ConfigMaps that volumes and environment variables use. A name may repeat.
     pub fn config_map_names(self) -> impl Iterator<Item = &'a str> {
         self.sources()
             .map(|(config_map, _)| config_map)
             .filter(|name| !name.is_empty())
     }
 
-    /// The names of the Secrets that volumes and variables read. A name may repeat.
+    /// The names of the Secrets that volumes and environment variables use. A name may repeat.
     pub fn secret_names(self) -> impl Iterator<Item = &'a str> {
         self.sources()
             .map(|(_, secret)| secret)
             .filter(|name| !name.is_empty())
     }
 
-    /// The ConfigMap's and the Secret's name in each field that can have one.
+    /// Yields the ConfigMap name and the Secret name of every field that can refer to one.
     fn sources(self) -> impl Iterator<Item = (&'a str, &'a str)> {
         let containers = move || {
             self.init_and_main_containers()
@@ -125,7 +124,7 @@ impl<'a> PodSpec<'a> {
         .chain(keys.map(|one| (one.config_map_key_ref().name(), one.secret_key_ref().name())))
     }
 
-    /// The containers that run side by side: the main containers, then the sidecars.
+    /// The containers that run concurrently: the main containers, then the sidecars.
     pub fn main_and_sidecar_containers(self) -> impl Iterator<Item = Container<'a>> {
         self.containers().chain(
             self.init_containers()
@@ -133,11 +132,10 @@ impl<'a> PodSpec<'a> {
         )
     }
 
-    /// The ports of its node that the pod takes: those of the sidecars, then those of the main
-    /// containers.
+    /// The host ports that the pod uses: those of the sidecars, then those of the main containers.
     ///
-    /// As in Kubernetes, an init container that runs to its end takes none. With `hostNetwork`, the
-    /// API server has already defaulted each `hostPort` to its `containerPort`.
+    /// As in Kubernetes, an init container that runs to completion uses none. With `hostNetwork`,
+    /// the API server has already defaulted each `hostPort` to its `containerPort`.
     pub fn host_ports(self) -> impl Iterator<Item = HostPort> {
         let sidecars = self
             .init_containers()
@@ -160,17 +158,17 @@ pub enum PortProtocol {
     Sctp,
 }
 
-/// A port of a node that a pod takes. Ports sort by number, then by protocol, so those that may
-/// conflict are neighbours.
+/// A node's port that a pod uses. Ports sort by number and then by protocol, so that potential
+/// conflicts are adjacent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct HostPort {
-    /// The port of the node; never 0.
+    /// The port on the node. It is never 0.
     pub number: u16,
     /// The protocol.
     pub protocol: PortProtocol,
-    /// The node's address that the port is opened on; `None` stands for all of them.
+    /// The node address on which the port is opened, or `None` for all addresses.
     pub address: Option<IpAddr>,
-    /// The port of the pod that it leads to.
+    /// The pod port to which traffic is forwarded.
     pub container_port: u16,
 }
 
@@ -194,7 +192,7 @@ impl HostPort {
         })
     }
 
-    /// Whether one node cannot open both ports.
+    /// Whether the two ports cannot both be open on one node.
     pub fn conflicts_with(&self, other: &Self) -> bool {
         let share_an_address =
             self.address.is_none() || other.address.is_none() || self.address == other.address;
@@ -232,14 +230,14 @@ impl<'a> Job<'a> {
 }
 
 impl Service<'_> {
-    /// Whether the Service has no address of its own.
+    /// Whether the Service has no cluster IP.
     pub fn is_headless(self) -> bool {
         self.spec().cluster_ip() == "None"
     }
 }
 
 impl<'a> ServicePort<'a> {
-    /// The protocol, with its default.
+    /// The port's protocol, which defaults to TCP.
     pub fn protocol_or_tcp(self) -> &'a str {
         if self.protocol().is_empty() {
             "TCP"
@@ -250,7 +248,7 @@ impl<'a> ServicePort<'a> {
 }
 
 impl Endpoint<'_> {
-    /// Whether the endpoint takes new connections. An unknown state counts as ready.
+    /// Whether the endpoint accepts new connections. An unknown state counts as ready.
     pub fn is_ready(self) -> bool {
         self.conditions().ready() != Some(false)
     }

@@ -1,4 +1,4 @@
-//! The generator of `builtin.rs`, and how accessors read missing and wrong values.
+//! Generates `builtin.rs`, and tests how accessors read missing and mistyped values.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -32,7 +32,7 @@ fn listed() -> Vec<(&'static str, &'static str)> {
     pairs.collect()
 }
 
-/// A shape as the macro `shape!` takes it; `None` for an unlisted type.
+/// Formats a shape for the `shape!` macro. Returns `None` for an unlisted type.
 fn shape_name(schema: &Schema, shape: &Shape, is_pointer: bool) -> Option<String> {
     let scalar = |name: &str| format!("{}{name}", if is_pointer { "opt_" } else { "" });
     Some(match shape {
@@ -56,7 +56,7 @@ fn shape_name(schema: &Schema, shape: &Shape, is_pointer: bool) -> Option<String
     })
 }
 
-/// `pod_ip "podIP"`, or a name alone where both are equal.
+/// Formats a field as `pod_ip "podIP"`, or as a single name if both are equal.
 fn field_name(json: &str) -> String {
     let mut name = String::from(if json == "type" { "r#" } else { "" });
     let short = json.trim_end_matches("DuringSchedulingIgnoredDuringExecution");

@@ -1,24 +1,24 @@
-//! Sets of completion indexes of a Job, and their text form: `1,3-5,7`.
+//! Sets of a Job's completion indexes, and their string form, such as `1,3-5,7`.
 //!
-//! A set holds intervals, so its size follows the length of its text and not the number of its
-//! indexes.
+//! A set stores intervals, so its size depends on the length of its string form rather than on the
+//! number of indexes.
 
 use std::fmt;
 
 /// A set of indexes from 0 to `i32::MAX`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Indexes {
-    /// First and last index of each interval, ascending, with a gap between neighbours.
+    /// The first and last index of each interval, in ascending order. Intervals never touch.
     intervals: Vec<(i64, i64)>,
 }
 
 impl Indexes {
-    /// Reads the text form.
+    /// Parses the string form.
     ///
     /// # Errors
     ///
-    /// Kubernetes' sentence for a text that is malformed, does not ascend, or has an index that is
-    /// not below `completions`.
+    /// Returns Kubernetes' message if the string is malformed, is not ascending, or has an index
+    /// that is not below `completions`.
     pub fn parse(text: &str, completions: i64) -> Result<Self, String> {
         if text.is_empty() {
             return Ok(Self::default());
@@ -76,7 +76,7 @@ impl Indexes {
         )
     }
 
-    /// The indexes of both sets.
+    /// The indexes in either set.
     #[must_use]
     pub fn union(&self, other: &Self) -> Self {
         Self::joined([&self.intervals[..], &other.intervals].concat())
@@ -131,7 +131,7 @@ impl fmt::Display for Indexes {
         for (at, (first, last)) in self.intervals.iter().enumerate() {
             write!(f, "{}{first}", if at == 0 { "" } else { "," })?;
             if last > first {
-                // Kubernetes writes two neighbours as a list.
+                // Kubernetes writes two consecutive indexes as a list rather than a range.
                 write!(f, "{}{last}", if last - first == 1 { ',' } else { '-' })?;
             }
         }

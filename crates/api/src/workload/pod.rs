@@ -10,12 +10,12 @@ use crate::typed::{Container, Node, PodSpec, ResourceList};
 
 /// The entry of a node's `status.declaredFeatures` for the restart action `RestartAllContainers`.
 pub const FEATURE_RESTART_ALL: &str = "RestartAllContainersOnContainerExits";
-/// The entry for a resize of `spec.resources`.
+/// The declared feature for resizing `spec.resources`.
 pub const FEATURE_RESIZE_POD: &str = "InPlacePodLevelResourcesVerticalScaling";
-/// The entry for a resize of an init container that is no sidecar.
+/// The declared feature for resizing an init container that is not a sidecar.
 pub const FEATURE_RESIZE_INIT: &str = "InPlacePodVerticalScalingInitContainers";
 
-/// The lists of a spec whose containers have resources, each with the list of their statuses.
+/// The spec fields that list containers with resources, each paired with the matching status field.
 pub const CONTAINER_LISTS: [(&str, &str); 2] = [
     ("initContainers", "initContainerStatuses"),
     ("containers", "containerStatuses"),
@@ -27,7 +27,7 @@ pub const RESIZABLE: [&str; 2] = ["cpu", "memory"];
 /// Resources with this prefix are settings of a pod's runtime, so a node never runs out of them.
 pub const RUNTIME_RESOURCE_PREFIX: &str = "coracle.dev/";
 
-/// The sysctls that concern the pod alone, each with the minor version of Kubernetes that first
+/// The sysctls that affect only the pod, each with the minor version of Kubernetes that first
 /// allowed it.
 pub const SAFE_SYSCTLS: [(&str, i64); 12] = [
     ("kernel.shm_rmid_forced", 0),
@@ -44,10 +44,10 @@ pub const SAFE_SYSCTLS: [(&str, i64); 12] = [
     ("net.ipv4.tcp_wmem", 32),
 ];
 
-/// Amounts by the name of their resource.
+/// Quantities by resource name.
 pub type Amounts = BTreeMap<String, Quantity>;
 
-/// Whether a pod in this phase has ended for good.
+/// Whether a pod in this phase has terminated permanently.
 pub fn is_terminal(phase: &str) -> bool {
     matches!(phase, "Succeeded" | "Failed")
 }
@@ -64,13 +64,13 @@ pub fn containers(spec: &Value) -> impl Iterator<Item = &Value> {
         .map(Container::json)
 }
 
-/// The amount in a JSON string or number; `None` for every other value.
+/// Parses a JSON string or number as a quantity. Returns `None` for any other value.
 pub fn quantity(value: &Value) -> Option<Quantity> {
     Quantity::of(value)
 }
 
-/// The room that a pod takes on its node: `spec.resources` or else its containers' requests, and
-/// its overhead.
+/// The resources that a pod reserves on its node: `spec.resources`, or else its containers'
+/// requests, plus its overhead.
 pub fn requests(spec: &Value) -> Amounts {
     let spec = PodSpec(spec);
     requests_by(
@@ -80,27 +80,29 @@ pub fn requests(spec: &Value) -> Amounts {
     )
 }
 
-/// The same for other amounts: `of` gives those of a container, and `whole` stands for
-/// `spec.resources.requests`.
+/// Like [`requests`], with amounts from the caller. `of` returns those of a container, and `whole`
+/// replaces `spec.resources.requests`.
 pub fn requests_by(
     spec: PodSpec<'_>,
     of: impl Fn(Container<'_>) -> Amounts,
     whole: ResourceList<'_>,
 ) -> Amounts {
     let mut sum = peak(spec, of);
+    // Pod-level requests replace the containers' total instead of adding to it.
     sum.extend(amounts(whole));
     combine(&mut sum, amounts(spec.overhead()), Quantity::plus);
     sum
 }
 
-/// The highest sum of `requests` or `limits` over the containers that run at one time.
+/// The highest sum of `requests` or `limits` over containers that run at the same time.
 pub fn of_containers(spec: &Value, list: &str) -> Amounts {
     peak(PodSpec(spec), |container| {
         amounts(ResourceList(&container.resources().json()[list]))
     })
 }
 
-/// Source:
+/// Computes the highest total of any phase of the pod. An init container runs together with the
+/// sidecars before it, as described at
 /// <https://kubernetes.io/docs/concepts/workloads/pods/sidecar-containers/#resource-sharing-within-containers>.
 pub(crate) fn peak(spec: PodSpec<'_>, of: impl Fn(Container<'_>) -> Amounts) -> Amounts {
     let mut running = Amounts::new();
@@ -112,8 +114,8 @@ pub(crate) fn peak(spec: PodSpec<'_>, of: impl Fn(Container<'_>) -> Amounts) -> 
             combine(&mut running, own, Quantity::plus);
             continue;
         }
-        // The final sum covers the sidecars' other resources. A pass over them for each container
-        // would be quadratic.
+        // Only add the sidecars' share of this container's own resources. The final sum covers the
+        // rest, and a pass over all of them per container would be quadratic.
         for (name, amount) in &mut own {
             *amount = amount.plus(running.get(name).copied().unwrap_or_default());
         }
@@ -126,7 +128,7 @@ pub(crate) fn peak(spec: PodSpec<'_>, of: impl Fn(Container<'_>) -> Amounts) -> 
     running
 }
 
-/// The amounts of a list.
+/// Collects a resource list into a map.
 pub fn amounts(list: ResourceList<'_>) -> Amounts {
     list.entries()
         .map(|(name, amount)| (name.to_owned(), amount))
@@ -143,14 +145,14 @@ fn combine(into: &mut Amounts, other: Amounts, with: fn(Quantity, Quantity) -> Q
 /// The action of a restart rule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RestartAction {
-    /// `Restart`: the container starts again.
+    /// `Restart`: the container is restarted.
     Container,
-    /// `RestartAllContainers`: the pod begins again with its first init container.
+    /// `RestartAllContainers`: the pod restarts from its first init container.
     AllContainers,
 }
 
-/// The action of the first of a container's `restartPolicyRules` that matches an exit code; `None`:
-/// its policy decides.
+/// Returns the action of the first of a container's `restartPolicyRules` that matches an exit code.
+/// If none matches, the restart policy decides.
 pub fn restart_action(rules: &Value, exit_code: i64) -> Option<RestartAction> {
     let rule = list(rules).iter().find(|rule| {
         let codes = &rule["exitCodes"];

@@ -1,7 +1,7 @@
 //! Taints and tolerations. The scheduler, the controllers and the node must agree on them.
 //!
-//! Both types own their text: the scheduler compares them for each node of each pod, which is too
-//! often for look-ups in JSON.
+//! Both types own their strings, because the scheduler compares them for every pod and node, which
+//! is too often for JSON lookups.
 
 use coracle_base::Timestamp;
 use serde_json::Value;
@@ -9,25 +9,25 @@ use serde_json::Value;
 use crate::typed::{FromJson, Pod};
 use crate::{Fields, Object};
 
-/// The key of the taint of a node whose condition `Ready` is false.
+/// The taint key for a node whose `Ready` condition is false.
 pub const NOT_READY: &str = "node.kubernetes.io/not-ready";
-/// The key of the taint of a node whose condition `Ready` is unknown.
+/// The taint key for a node whose `Ready` condition is unknown.
 pub const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
-/// The key of the taint of a node that is short of memory.
+/// The taint key for a node that is low on memory.
 pub const MEMORY_PRESSURE: &str = "node.kubernetes.io/memory-pressure";
-/// The key of the taint of a cordoned node.
+/// The taint key for a cordoned node.
 pub const UNSCHEDULABLE: &str = "node.kubernetes.io/unschedulable";
 
 /// `v1.Taint`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Taint {
-    /// The key.
+    /// The key that tolerations match against.
     pub key: String,
     /// The value, which may be empty.
     pub value: String,
     /// `NoSchedule`, `PreferNoSchedule` or `NoExecute`.
     pub effect: String,
-    /// When the node got the taint.
+    /// When the taint was added to the node.
     pub time_added: Option<Timestamp>,
 }
 
@@ -38,11 +38,11 @@ pub struct Toleration {
     /// `None` for the operator `Exists`.
     value: Option<String>,
     effect: String,
-    /// How long a pod stays on a node with a `NoExecute` taint; `None` is for ever.
+    /// How long a pod stays on a node with a `NoExecute` taint. `None` means forever.
     pub seconds: Option<i64>,
 }
 
-/// The tolerations of a pod. This decodes no other field.
+/// Reads a pod's tolerations without decoding any other field.
 pub fn tolerations_of(pod: &Object) -> Vec<Toleration> {
     const TOLERATIONS: Fields =
         Fields::Only(&[("spec", Fields::Only(&[("tolerations", Fields::All)]))]);
@@ -66,8 +66,8 @@ impl Taint {
             .any(|toleration| toleration.tolerates(self))
     }
 
-    /// The least [`Toleration::seconds`] among the tolerations that match this taint; `None` if
-    /// none of them has a limit.
+    /// Returns the smallest [`Toleration::seconds`] among the tolerations that match this taint, or
+    /// `None` if none of them has a limit.
     pub fn toleration_seconds(&self, tolerations: &[Toleration]) -> Option<i64> {
         tolerations
             .iter()
@@ -78,7 +78,7 @@ impl Taint {
 }
 
 impl Toleration {
-    /// Whether it matches a taint.
+    /// Whether this toleration matches a taint.
     pub fn tolerates(&self, taint: &Taint) -> bool {
         (self.effect.is_empty() || self.effect == taint.effect)
             && (self.key.is_empty() || self.key == taint.key)

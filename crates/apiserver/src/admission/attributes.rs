@@ -22,7 +22,7 @@ pub(crate) struct Attributes {
     pub(crate) operation: Operation,
     /// The object's name; empty while the server has yet to generate it.
     pub(crate) name: String,
-    /// The namespace; empty at the cluster scope. A Namespace counts as inside itself.
+    /// The namespace; empty for cluster-scoped objects. A Namespace counts as being inside itself.
     pub(crate) namespace: String,
     /// The new object in the version of the request; null for a deletion.
     pub(crate) object: Value,
@@ -31,12 +31,13 @@ pub(crate) struct Attributes {
     pub(crate) dry_run: bool,
     /// `CreateOptions`, `UpdateOptions` or `DeleteOptions`; null for a connection.
     options: Value,
-    /// The kind of the objects where it is not the resource's own: Scale, Eviction, PodExecOptions.
+    /// The kind of the objects, if it differs from the resource's kind: Scale, Eviction or
+    /// PodExecOptions, for example.
     other_kind: Option<Gvk>,
 }
 
-/// An operation in the version that a rule matched: the variables of CEL, and the parts of an
-/// AdmissionReview.
+/// An operation converted to the version that a rule matched. It supplies the CEL variables and the
+/// fields of an AdmissionReview.
 #[derive(Debug)]
 pub(crate) struct Versioned<'a> {
     pub(crate) object: Cow<'a, Value>,
@@ -57,6 +58,8 @@ impl Attributes {
             .map(|found| &found.gvk)
             .filter(|gvk| **gvk != context.resource.gvk)
             .cloned();
+        // The verbs pass the resource's own objects in their stored form, but admission sees the
+        // version of the request.
         if other_kind.is_none() {
             for value in [&mut object, &mut old_object]
                 .into_iter()
@@ -66,6 +69,7 @@ impl Attributes {
             }
         }
         let name = match context.path.name.as_str() {
+            // The path has no name when an object is created or a collection is deleted.
             "" => [&object, &old_object]
                 .iter()
                 .find_map(|value| value["metadata"]["name"].as_str())
@@ -141,7 +145,7 @@ impl Attributes {
         }
     }
 
-    /// The new object in the form that the verbs work with.
+    /// Returns the new object in the form that the verbs work with.
     pub(super) fn into_object(mut self, context: &Context<'_>) -> Value {
         if self.other_kind.is_none() {
             context.resource.to_stored(&mut self.object);
@@ -167,7 +171,7 @@ impl Attributes {
             })
     }
 
-    /// The version of the resource in which a webhook, a policy or a binding matches; see
+    /// Returns the version of the resource that a webhook, policy or binding matches. See
     /// [`Matcher::matches`].
     pub(super) fn matched_by<'a>(
         &self,
@@ -182,7 +186,7 @@ impl Attributes {
         )
     }
 
-    /// The operation in the version of `matched`, which [`Self::matched_by`] gave.
+    /// Converts the operation to the version of `matched`, as returned by [`Self::matched_by`].
     pub(crate) fn versioned(
         &self,
         context: &mut Context<'_>,
@@ -221,6 +225,7 @@ impl Attributes {
             "userInfo": context.request.user.to_value(),
             "dryRun": self.dry_run,
         }));
+        // Set after `without_nulls`, so that `options` is present even when it is null.
         request["options"] = self.options.clone();
         let object = self.convert(context, Cow::Borrowed(&self.object), asked, matched)?;
         let old_object = self.convert(context, Cow::Borrowed(&self.old_object), asked, matched)?;
@@ -231,12 +236,12 @@ impl Attributes {
         })
     }
 
-    /// Takes a mutated object in the version of `matched`: drops unknown fields and applies
-    /// defaults. Returns whether it differs.
+    /// Replaces the object with a mutated one in the version of `matched`, dropping unknown fields
+    /// and applying defaults. Returns whether the object changed.
     ///
     /// # Errors
     ///
-    /// 500 where the value is not of the kind.
+    /// Returns 500 if the value is not of the expected kind.
     pub(crate) fn replace(
         &mut self,
         context: &mut Context<'_>,
@@ -252,6 +257,7 @@ impl Attributes {
             )));
         }
         let mut object = mutated.clone();
+        // The options of a connection have no schema to decode them with.
         if self.operation != Operation::Connect {
             let type_id = self.type_id(context, matched)?;
             let decoded = decode_value(
@@ -267,6 +273,7 @@ impl Attributes {
             object = self
                 .convert(context, Cow::Owned(object), matched, context.resource)?
                 .into_owned();
+            // Defaulting works on the stored form.
             context.resource.to_stored(&mut object);
             context.strategy.default(&mut object);
             context.resource.from_stored(&mut object);
@@ -276,7 +283,7 @@ impl Attributes {
         Ok(changed)
     }
 
-    /// An object in another version of its resource.
+    /// Converts an object to another version of its resource.
     fn convert<'v>(
         &self,
         context: &mut Context<'_>,
@@ -294,6 +301,7 @@ impl Attributes {
         }
         from.to_stored(&mut value);
         to.from_stored(&mut value);
+        // Decoding drops the fields that the target version does not have.
         let decoded = decode_value(
             context.registry.schema(),
             to.type_id,
@@ -306,7 +314,7 @@ impl Attributes {
         )))
     }
 
-    /// 403 about this object, as Kubernetes' admission plugins word it.
+    /// Returns a 403 for this object, worded like those of Kubernetes' admission plugins.
     pub(crate) fn forbidden(&self, context: &Context<'_>, why: impl std::fmt::Display) -> Status {
         let names = [
             self.name.as_str(),
@@ -322,7 +330,7 @@ impl Attributes {
     }
 }
 
-/// A map without its null entries, as Go leaves empty fields out.
+/// Removes the null entries of a map, to match how Go omits empty fields.
 pub(super) fn without_nulls(mut map: Value) -> Value {
     if let Some(map) = map.as_object_mut() {
         map.retain(|_, value| !value.is_null());

@@ -1,4 +1,4 @@
-//! CEL's variable `authorizer` in match conditions and policies.
+//! The CEL variable `authorizer`, which is available in match conditions and policies.
 
 use coracle_api::UserInfo;
 use coracle_cel::{Check, Decision};

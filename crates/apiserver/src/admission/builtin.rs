@@ -1,7 +1,6 @@
-//! Kubernetes' own admission plugins that judge a valid object. Creations and updates pass the same
-//! list.
+//! Kubernetes' built-in validating admission plugins. The same list runs for creates and updates.
 //!
-//! The plugins that change a new object are part of its kind's rules (`Strategy::admit`).
+//! The plugins that mutate a new object are part of its kind's strategy (`Strategy::admit`).
 
 mod external_ips;
 mod limit_ranger;
@@ -15,10 +14,11 @@ use serde_json::Value;
 
 use crate::context::Context;
 
-/// A plugin gets the new object, and the old one for an update. It picks its own resources.
+/// A plugin receives the new object and, for an update, the old one. Each plugin decides which
+/// resources it applies to.
 type Plugin = fn(&mut Context<'_>, &Value, Option<&Value>) -> Result<(), Status>;
 
-/// The plugins in Kubernetes' order. The client gets the first refusal.
+/// The plugins in Kubernetes' order. The client receives the first rejection.
 const PLUGINS: &[Plugin] = &[
     limit_ranger::admit,
     resize::admit,
@@ -37,10 +37,10 @@ pub(crate) fn validate(
         .try_for_each(|admit| admit(context, object, old))
 }
 
-/// The work that a write leaves to the store: the allocations of its kind, and the charges of
-/// ResourceQuotas.
+/// Returns the operations that a write defers to the store: its kind's allocations and its
+/// ResourceQuota charges.
 ///
-/// As in Kubernetes, quotas come after all other admission, so that a refused object uses up
+/// As in Kubernetes, quotas come after all other admission, so that a rejected object consumes
 /// nothing.
 pub(crate) fn deferred_ops(
     context: &mut Context<'_>,

@@ -10,11 +10,12 @@ use super::{Attributes, Operation, may_see, run_mutators, run_validators};
 use crate::context::Context;
 use crate::request::options::flag;
 
-/// Runs both chains over a connection, and returns its options as admission left them.
+/// Runs both chains for a connection and returns its options, including any changes made by
+/// admission.
 ///
 /// # Errors
 ///
-/// 400 for a port that is not a number, or the refusal of a link.
+/// Returns 400 if a port is not a number, or the rejection from a policy or webhook.
 pub(crate) fn connect(context: &mut Context<'_>) -> Result<Value, Status> {
     let options = options(context)?;
     if !may_see(context, Operation::Connect) {

@@ -1,7 +1,7 @@
-//! The webhooks and the bound policies of a view, indexed by the resources that their rules name.
+//! The webhooks and bound policies of a view, indexed by the resources that their rules name.
 //!
-//! A request asks the index first. One that nothing can match skips the chain, and so copies no
-//! object.
+//! Every request consults the index first. If nothing can match, the request skips the chain and no
+//! object is copied.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,22 +12,21 @@ use coracle_store::{Derived, View};
 
 use super::matching::{Matcher, Operation, Target};
 
-/// The resources that configure one chain: policies, their bindings, and configurations of
-/// webhooks.
+/// The resources that configure one chain: policies, policy bindings and webhook configurations.
 pub(super) type Sources = [&'static GroupResource; 3];
 
-/// The indexes of both chains, kept between requests.
+/// The indexes of both chains, cached between requests.
 #[derive(Debug, Default)]
 pub struct AdmissionIndex {
     pub(super) mutating: Derived<Index, 3>,
     pub(super) validating: Derived<Index, 3>,
 }
 
-/// The matcher of a webhook, or those of a policy and one of its bindings. A request must match all
-/// of them.
+/// The matcher of a webhook, or the matchers of a policy and one of its bindings. A request must
+/// match all of them.
 type Entry = Arc<[Arc<Matcher>]>;
 
-/// The entries of one chain by the plural of a resource, or by `*`.
+/// The entries of one chain, keyed by a resource's plural name or by `*`.
 #[derive(Debug, Default)]
 pub(super) struct Index(BTreeMap<String, Vec<Entry>>);
 
@@ -63,6 +62,7 @@ impl Index {
     }
 
     fn add(&mut self, entry: Entry) {
+        // A request must match every matcher, so indexing by the first one is enough.
         for plural in entry[0].plurals() {
             self.0
                 .entry(plural.to_owned())

@@ -1,4 +1,4 @@
-//! Which requests a webhook, a policy or a binding is for: rules, selectors and `matchPolicy`.
+//! Matches requests against the rules, selectors and `matchPolicy` of a webhook, policy or binding.
 //!
 //! Source:
 //! <https://kubernetes.io/docs/reference/access-authn-authz/extensible-admission-controllers/#matching-requests-rules>.
@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use crate::request::ResourcePath;
 
-/// A request's operation. A patch is an update, or a creation where it makes the object.
+/// A request's operation. A patch counts as an update, or as a create if it creates the object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Operation {
     Create,
@@ -23,7 +23,7 @@ pub(crate) enum Operation {
 }
 
 impl Operation {
-    /// An update of `old`, or a creation without one.
+    /// Returns `Update` if there is an old object, and `Create` otherwise.
     pub(super) fn of_write(old: Option<&Value>) -> Self {
         if old.is_some() {
             Self::Update
@@ -43,7 +43,7 @@ impl Operation {
     }
 }
 
-/// The resource of a request, and the state in which it is matched.
+/// The resource of a request, and the cluster state to match it against.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Target<'a> {
     pub(crate) view: &'a View,
@@ -122,7 +122,7 @@ pub(crate) struct Matcher {
 }
 
 impl Matcher {
-    /// Reads a webhook. Without rules it matches nothing.
+    /// Builds the matcher of a webhook. A webhook without rules matches nothing.
     pub(crate) fn of_webhook(webhook: &Value) -> Self {
         Self {
             rules: Some(Rule::list(webhook, "rules")),
@@ -130,12 +130,12 @@ impl Matcher {
         }
     }
 
-    /// Reads a policy's `matchConstraints` or a binding's `matchResources`. Without rules, or null,
-    /// it matches everything.
+    /// Builds a matcher from a policy's `matchConstraints` or a binding's `matchResources`. A null
+    /// value, or one without rules, matches every resource.
     pub(crate) fn of_match_resources(value: &Value) -> Self {
         let selector = |field: &str| match &value[field] {
             Value::Null => LabelSelector::everything(),
-            // Validation refuses a selector that cannot be read.
+            // Validation rejects malformed selectors, so this fallback should never apply.
             selector => {
                 LabelSelector::from_value(selector).unwrap_or_else(|_| LabelSelector::everything())
             }
@@ -149,7 +149,7 @@ impl Matcher {
         }
     }
 
-    /// The plurals that the rules name, with `*` for all resources.
+    /// Returns the plural names of the resources in the rules, with `*` for all resources.
     pub(super) fn plurals(&self) -> BTreeSet<&str> {
         let Some(rules) = &self.rules else {
             return BTreeSet::from(["*"]);
@@ -164,9 +164,10 @@ impl Matcher {
             .collect()
     }
 
-    /// False only if [`Self::matches`] holds for no object of the request. It needs neither names
-    /// nor labels, which mutations change.
+    /// A conservative pre-check: returns false only if [`Self::matches`] cannot match any object of
+    /// the request. It ignores names and labels, which mutations can change.
     pub(super) fn may_match(&self, target: Target<'_>, operation: Operation) -> bool {
+        // A missing Namespace counts as a possible match, so that `matches` reports the error.
         self.version(target, operation, None).is_some()
             && (!target.resource.namespaced
                 || self
@@ -174,13 +175,14 @@ impl Matcher {
                     .unwrap_or(true))
     }
 
-    /// The version of the resource in which the request matches; `None` where it does not match.
+    /// Returns the version of the resource in which the request matches, or `None` if it does not
+    /// match.
     ///
-    /// `objects` are the new and the old object. Either may be null.
+    /// `objects` holds the new and the old object. Either may be null.
     ///
     /// # Errors
     ///
-    /// 404 where the namespace selector needs a Namespace that does not exist.
+    /// Returns 404 if the namespace selector needs a Namespace that does not exist.
     pub(super) fn matches<'a>(
         &self,
         target: Target<'a>,
@@ -188,7 +190,7 @@ impl Matcher {
         name: &str,
         objects: [&Value; 2],
     ) -> Result<Option<&'a Resource>, Status> {
-        // Either object may match, so that a client cannot leave a selection unseen.
+        // Either object may match, so that a client cannot evade admission by removing a label.
         let selects = |object: &Value| {
             object["metadata"].is_object() && self.objects.matches(&Metadata::of(object).labels)
         };
@@ -201,6 +203,8 @@ impl Matcher {
             !target.resource.namespaced
                 || self.selects_namespace(target.view, &target.path.namespace)?
         } else if target.path.subresource.is_empty() && operation != Operation::Delete {
+            // A Namespace that is being written is matched by its new labels. It may not be stored
+            // yet.
             self.namespaces.matches(&Metadata::of(objects[0]).labels)
         } else {
             self.selects_namespace(target.view, name)?
@@ -208,8 +212,8 @@ impl Matcher {
         Ok(matched.filter(|_| is_selected))
     }
 
-    /// The version in which the rules cover a request. Without a `name`, a rule for some names
-    /// includes it and does not exclude it.
+    /// Returns the version in which the rules cover a request. If `name` is `None`, rules that list
+    /// names count for inclusion but not for exclusion.
     fn version<'a>(
         &self,
         target: Target<'a>,
@@ -241,6 +245,8 @@ impl Matcher {
                     .filter(|rule| rule.covers(target, operation))
                     .filter(is_named)
             };
+            // The requested version wins over an equivalent one, even if an earlier rule names the
+            // latter.
             if covering().any(|rule| rule.names_version(asked)) {
                 return Some(asked);
             }

@@ -1,8 +1,8 @@
-//! Admission policies: the compiled form of policies and bindings, and which of them a request
-//! meets with which parameter.
+//! Admission policies: compiles policies and bindings, and finds the ones that match a request,
+//! along with their parameters.
 //!
-//! Policies run in the order of their names, then of their bindings' names. A policy applies from
-//! the write of its binding on.
+//! Policies run in name order, then in the order of their bindings' names. A policy takes effect as
+//! soon as its binding is written.
 
 mod mutating;
 mod params;
@@ -30,14 +30,14 @@ use super::attributes::Versioned;
 use super::matching::Matcher;
 use crate::context::Context;
 
-/// The cost of all policies in one pass at most. Kubernetes has a budget for each binding and
-/// parameter, and a timeout for the sum.
+/// The maximum total cost of all policies in one pass. Kubernetes instead has a budget per binding
+/// and parameter, and an overall timeout.
 const PASS_COST_MAX: u64 = 10 * BUDGET;
-/// The cost of one invocation or mutation beside its expressions, so that a pass has at most 10,000
-/// of them.
+/// The fixed cost of an invocation or mutation, on top of its expressions. It limits a pass to
+/// 10,000 of them.
 const INVOCATION_COST: u64 = PASS_COST_MAX / 10_000;
 
-/// A policy of either kind. The view's cache keeps it.
+/// A mutating or validating policy in compiled form, cached by the view.
 #[derive(Debug, Deserialize)]
 #[serde(from = "Value")]
 struct Policy {
@@ -61,7 +61,7 @@ impl From<Value> for Policy {
         let spec = &object["spec"];
         let mut env = env_of(spec);
         let conditions = Conditions::compile(&env, &spec["matchConditions"]);
-        // Validation has decided which expressions may use initialisers.
+        // Validation has already checked which expressions may use initializers.
         env = env.with_initialisers();
         let variables = compose(&mut env, spec);
         let annotation = |one| {
@@ -93,7 +93,7 @@ impl From<Value> for Policy {
     }
 }
 
-/// A binding of either kind.
+/// A binding of a mutating or validating policy.
 #[derive(Debug, Deserialize)]
 #[serde(from = "Value")]
 struct Binding {
@@ -168,7 +168,7 @@ enum Misconfigured {
 
 /// One run of all mutating or all validating policies over a request.
 struct Pass<'a> {
-    /// Without the misconfigured policies that ignore failures.
+    /// The matching bindings, excluding misconfigured ones whose policy ignores failures.
     matches: Vec<Match<'a>>,
     namespace: Option<Arc<Value>>,
     cost: Cell<u64>,
@@ -218,6 +218,7 @@ impl<'a> Pass<'a> {
                 });
             }
         }
+        // The sort is stable, so the bindings of each policy stay in name order.
         pass.matches
             .sort_by(|a, b| a.binding.policy.cmp(&b.binding.policy));
         if context.resource.namespaced && !pass.matches.is_empty() {
@@ -226,8 +227,8 @@ impl<'a> Pass<'a> {
         Ok(pass)
     }
 
-    /// The limit refuses the request under either failure policy. Otherwise a costly object could
-    /// switch later policies off.
+    /// Adds to the cost of the pass. Exceeding the limit rejects the request under either failure
+    /// policy, since an expensive object could otherwise disable later policies.
     fn spend(&self, cost: u64) -> Result<(), Status> {
         self.cost.set(self.cost.get() + cost);
         if self.cost.get() > PASS_COST_MAX {
@@ -254,8 +255,7 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// Whether the match conditions hold, or their error. As in Kubernetes, `namespaceObject` is
-    /// null for them.
+    /// Evaluates the match conditions. As in Kubernetes, they see a null `namespaceObject`.
     fn conditions_hold(
         &self,
         policy: &Policy,
@@ -273,7 +273,7 @@ impl<'a> Pass<'a> {
     }
 }
 
-/// 403 about the object, with the message as its only cause.
+/// Returns a 403 for the object, with the message as its only cause.
 fn denial(context: &Context<'_>, attributes: &Attributes, message: &str) -> Status {
     let mut status = attributes.forbidden(context, message);
     let cause = coracle_api::Cause {

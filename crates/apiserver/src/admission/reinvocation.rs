@@ -2,20 +2,20 @@
 
 use std::collections::BTreeSet;
 
-/// The state of the mutating chain. An `id` names a webhook, or a policy with its binding and
-/// parameter, uniquely.
+/// The state of the mutating chain. An `id` uniquely identifies a webhook, or a policy with its
+/// binding and parameter.
 #[derive(Debug, Default)]
 pub(crate) struct Reinvocation {
     round: u8,
     has_changed: bool,
-    /// The reinvocable ones that have seen the object as it is now.
+    /// The reinvocable webhooks and policies that have seen the current object.
     current: BTreeSet<String>,
-    /// The reinvocable ones that ran before a change.
+    /// The reinvocable webhooks and policies that ran before a later change.
     outdated: BTreeSet<String>,
 }
 
 impl Reinvocation {
-    /// 0, or 1 while the chain runs again.
+    /// Returns 0 in the first round and 1 during reinvocation.
     pub(crate) fn round(&self) -> u8 {
         self.round
     }
@@ -25,9 +25,11 @@ impl Reinvocation {
         self.round == 0 || self.outdated.contains(id)
     }
 
-    /// Notes that a webhook or policy ran, whether it changed the object, and whether its policy is
-    /// `IfNeeded`.
+    /// Records that a webhook or policy ran, whether it changed the object, and whether its
+    /// `reinvocationPolicy` is `IfNeeded`.
     pub(crate) fn ran(&mut self, id: &str, changed: bool, if_needed: bool) {
+        // The change is recorded first, so that a webhook or policy is not reinvoked for its own
+        // change.
         if changed {
             self.changed();
         }

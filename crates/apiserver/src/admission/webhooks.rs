@@ -25,12 +25,12 @@ use super::{Attributes, PATCH_ANNOTATION, Reinvocation, annotate, warn};
 use crate::context::Context;
 use crate::extension::webhook::{Reply, WebhookCall};
 
-/// Room for an answer that repeats both objects, as many webhooks do, and replaces one of them in
-/// base64.
+/// The maximum size of a response. It has room for both objects, which many webhooks echo, and a
+/// base64 patch that replaces one of them.
 const ANSWER_BYTES_MAX: usize = 12 << 20;
 const MUTATION_ANNOTATION: &str = "mutation.webhook.admission.k8s.io";
 
-/// A configuration of either kind. The view's cache keeps it, with its compiled conditions.
+/// A mutating or validating webhook configuration. The view caches it with its compiled conditions.
 #[derive(Debug, Deserialize)]
 #[serde(from = "Value")]
 struct Configuration(Vec<Webhook>);
@@ -81,7 +81,7 @@ fn configurations(context: &Context<'_>, resource: &GroupResource) -> Vec<Arc<Co
         .collect()
 }
 
-/// The link of the mutating chain.
+/// Calls the matching webhooks as a step of the mutating chain.
 pub(super) fn mutate(
     context: &mut Context<'_>,
     attributes: &mut Attributes,
@@ -123,6 +123,8 @@ pub(super) fn mutate(
             }
             other => other.map(|_| false),
         };
+        // The annotation is added before any error is returned, so that a rejected request is
+        // audited with it too.
         let mut note = named;
         note["mutated"] = matches!(changed, Ok(true)).into();
         annotate(
@@ -135,8 +137,8 @@ pub(super) fn mutate(
     Ok(())
 }
 
-/// The link of the validating chain. Of several refusals, the client gets that of the first
-/// webhook.
+/// Calls the matching webhooks as a step of the validating chain. If several reject the request,
+/// the client receives the first webhook's rejection.
 pub(super) fn validate(context: &mut Context<'_>, attributes: &Attributes) -> Result<(), Status> {
     let configurations = configurations(context, &VALIDATING_WEBHOOK_CONFIGURATIONS);
     let mut selected = Vec::new();
@@ -150,7 +152,8 @@ pub(super) fn validate(context: &mut Context<'_>, attributes: &Attributes) -> Re
                 .map(|(_, versioned)| (webhook, versioned)),
         );
     }
-    // All calls are noted before the first missing reply ends the run.
+    // Register every call before a missing reply ends this run, so that the driver can make them in
+    // parallel.
     let replies: Vec<_> = selected
         .iter()
         .map(|(webhook, versioned)| (webhook, webhook.call(context, versioned)))
@@ -169,7 +172,7 @@ pub(super) fn validate(context: &mut Context<'_>, attributes: &Attributes) -> Re
 }
 
 impl Webhook {
-    /// The request as this webhook sees it; `None` where the webhook is not for it.
+    /// Returns the request as this webhook sees it, or `None` if the webhook does not match.
     fn select<'c, 'a>(
         &self,
         context: &mut Context<'c>,
@@ -197,8 +200,8 @@ impl Webhook {
         }
     }
 
-    /// A node reports itself even while a webhook is down: the webhook's pod needs a ready node to
-    /// come back.
+    /// Whether a failure of this webhook is ignored. A node can always update its Node, because the
+    /// webhook's pod needs a ready node to come back up.
     fn fails_open(&self, context: &Context<'_>) -> bool {
         self.ignores_failures
             || (context.is_core("nodes") && node::name_of(&context.request.user).is_some())
@@ -218,7 +221,7 @@ impl Webhook {
         })
     }
 
-    /// Acts on a reply, and returns its patch. `failed_open` is the key of the annotation for an
+    /// Processes a reply and returns its patch. `failed_open` is the annotation key that records an
     /// ignored failure.
     fn judge(
         &self,
@@ -265,7 +268,8 @@ impl Webhook {
         })
     }
 
-    /// A patch that does not fit fails the request under either failure policy, as in Kubernetes.
+    /// Builds the error for a patch that cannot be applied. As in Kubernetes, it fails the request
+    /// under either failure policy.
     fn bad_patch(&self, why: &str) -> Status {
         let why = why.trim_start_matches("Internal error occurred: ");
         Status::internal(format!(

@@ -1,6 +1,6 @@
-//! Indented JSON for people: the order of keys stays as it was.
+//! Pretty-prints JSON, preserving the order of keys.
 
-/// Two spaces a level, as `kubectl get --raw` and curl users see from Kubernetes.
+/// Indents by two spaces per level, as Kubernetes does for `kubectl get --raw` and curl.
 pub(super) fn indent(json: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(json.len() * 2);
     let mut depth = 0_usize;
@@ -25,6 +25,7 @@ pub(super) fn indent(json: &[u8]) -> Vec<u8> {
             }
             b'{' | b'[' => {
                 out.push(byte);
+                // An empty object or list stays on one line.
                 if let Some(close) = bytes.next_if(|next| matches!(next, b'}' | b']')) {
                     out.push(*close);
                 } else {

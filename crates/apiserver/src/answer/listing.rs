@@ -1,7 +1,7 @@
-//! A large list, written as it is sent: a piece at a time, out of the objects of one view.
+//! Streams a large list in chunks, from the objects of a single view.
 //!
-//! So a list of tens of megabytes is never in memory as a whole, and its first bytes are on their
-//! way at once.
+//! A list of tens of megabytes is therefore never serialized in memory all at once, and its first
+//! bytes are sent immediately.
 
 use std::sync::Arc;
 use std::vec::IntoIter;
@@ -13,17 +13,17 @@ use coracle_base::Now;
 use crate::answer::ListMeta;
 use crate::context::Routed;
 
-/// About how large a piece is: it stays in a core's cache from where it is written to where it is
-/// encrypted.
+/// The approximate size of a chunk. It is small enough to stay in a core's cache between
+/// serialization and encryption.
 const PIECE_BYTES: usize = 64 << 10;
 
-/// The answer to a LIST: a head, and the pieces of its body as an iterator.
+/// The response to a LIST: a head, and an iterator over the chunks of the body.
 #[derive(Debug)]
 pub struct Listing {
     head: Response,
     routed: Routed,
     now: Now,
-    /// Where the list begins, until it is written.
+    /// The list metadata, until the first chunk is written.
     meta: Option<ListMeta>,
     objects: IntoIter<Arc<Object>>,
     ended: bool,
@@ -47,12 +47,12 @@ impl Listing {
         }
     }
 
-    /// The answer's status and headers, and nothing of its body.
+    /// Returns the status and headers of the response, without the body.
     pub fn head(&self) -> &Response {
         &self.head
     }
 
-    /// The whole answer at once, for a caller without a connection.
+    /// Collects the whole response, for a caller without a connection.
     pub fn into_response(mut self) -> Response {
         let body = self.by_ref().collect();
         Response { body, ..self.head }

@@ -1,4 +1,4 @@
-//! An object as `autoscaling/v1` Scale.
+//! Presents an object as an `autoscaling/v1` Scale.
 
 use coracle_api::LabelSelector;
 use coracle_kinds::custom::ScalePaths;
@@ -6,12 +6,11 @@ use serde_json::{Value, json};
 
 use crate::extension::custom::Custom;
 
-/// The paths behind the Scale of a custom resource; `None` for a built-in one.
+/// Returns the field paths behind a custom resource's Scale, or `None` for a built-in resource.
 pub(crate) fn paths_of(custom: Option<&Custom>) -> Option<&ScalePaths> {
     custom?.version().scale.as_ref()
 }
 
-/// The Scale of an object.
 pub(crate) fn scale_of(object: &Value, custom: Option<&Custom>) -> Value {
     let (desired, observed, selector) = if let Some(paths) = paths_of(custom) {
         paths.read(object)
@@ -43,7 +42,7 @@ pub(crate) fn scale_of(object: &Value, custom: Option<&Custom>) -> Value {
         "spec": {},
         "status": { "replicas": replicas(observed) },
     });
-    // Go leaves a zero out of the spec but not out of the status.
+    // Go omits a zero from the spec but not from the status.
     if replicas(desired) != 0 {
         scale["spec"]["replicas"] = replicas(desired).into();
     }

@@ -30,7 +30,7 @@ impl Presenter<'_> {
         out.extend_from_slice(br#","rows":["#);
     }
 
-    /// Appends the Table of one watch event; the columns are told once in a watch.
+    /// Appends the Table for one watch event. A watch sends the column definitions only once.
     pub(crate) fn write_event_table(&self, object: &Object, columns: bool, out: &mut Vec<u8>) {
         if columns {
             return self.write_table(object, out);
@@ -61,7 +61,6 @@ impl Presenter<'_> {
         out.extend_from_slice(table.to_string().as_bytes());
     }
 
-    /// Appends a row.
     pub(super) fn write_row(&self, object: &Object, out: &mut Vec<u8>) {
         let value = object.fields(self.strategy.row_fields);
         let Row { cells, conditions } = self.strategy.row(&value, self.now);

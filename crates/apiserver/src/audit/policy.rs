@@ -1,5 +1,5 @@
-//! The audit policy: which requests are recorded, and how much of them. The first rule that fits
-//! decides.
+//! The audit policy: which requests are recorded, and in how much detail. The first matching rule
+//! wins.
 //!
 //! Source: `audit.k8s.io/v1` `Policy` and `k8s.io/apiserver/pkg/audit/policy`.
 
@@ -17,18 +17,18 @@ pub enum Level {
     None,
     /// The user, time, verb, object and result, without bodies.
     Metadata,
-    /// The request's body too.
+    /// The metadata and the request body.
     Request,
-    /// The response's body too.
+    /// The metadata, the request body and the response body.
     RequestResponse,
 }
 
 /// The stage of a request at which an event is written.
 #[derive(Clone, Copy, Debug, Deserialize, PartialEq, Eq)]
 pub enum Stage {
-    /// The request has arrived and is not handled yet.
+    /// The request has arrived but has not been handled yet.
     RequestReceived,
-    /// The head of the answer goes out; of watches and tunnels only.
+    /// The response headers have been sent. Only watches and tunnels have this stage.
     ResponseStarted,
     /// The response is complete.
     ResponseComplete,
@@ -58,7 +58,7 @@ impl Stage {
     }
 }
 
-/// A policy.
+/// An `audit.k8s.io/v1` Policy, which decides what is recorded for each request.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct Policy {
@@ -114,7 +114,7 @@ pub(super) struct Recorded {
 }
 
 impl Policy {
-    /// The default policy: the metadata of every request.
+    /// Returns the default policy, which records the metadata of every request.
     pub fn metadata() -> Self {
         let everything = Rule {
             level: Level::Metadata,
@@ -137,11 +137,11 @@ impl Policy {
         }
     }
 
-    /// Reads a policy, YAML or JSON.
+    /// Parses a policy from YAML or JSON.
     ///
     /// # Errors
     ///
-    /// One line that names the policy's defect.
+    /// Returns a one-line description of what is wrong with the policy.
     pub fn parse(text: &[u8]) -> Result<Self, String> {
         let value = yaml::parse(text).map_err(|error| error.to_string())?;
         let policy: Self = serde_json::from_value(value).map_err(|error| error.to_string())?;
@@ -171,6 +171,7 @@ impl Policy {
             .rules
             .iter()
             .find(|rule| rule.fits(user, verb, path, target))?;
+        // A matching rule with level `None` ends the search: later rules cannot audit the request.
         (rule.level > Level::None).then(|| Recorded {
             level: rule.level,
             omitted: [&*self.omit_stages, &*rule.omit_stages].concat(),

@@ -1,4 +1,4 @@
-//! Events as kube-apiserver writes them, and the decisions of policies.
+//! Tests that events match kube-apiserver's, and that policies select the right requests.
 
 use coracle_api::Method;
 use coracle_store::{Store, StoreOptions};

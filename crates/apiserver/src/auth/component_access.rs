@@ -1,5 +1,5 @@
-//! The RBAC rules of components: which interfaces of the host a pod may import, who may call its
-//! exports, and who may use its keys.
+//! RBAC for components: which host interfaces a pod may import, who may call its exports, and who
+//! may access its keys.
 
 use coracle_api::resources::KEY_VALUES;
 use coracle_api::{ObjectKey, Request, Status, Uid};
@@ -9,12 +9,12 @@ use coracle_store::View;
 use crate::ServerOptions;
 use crate::auth::service_account::user_named;
 
-/// Checks that a pod's ServiceAccount has the verb `use` on each interface, as a name of
-/// `interfaces.coracle.dev` without a version.
+/// Checks that a pod's ServiceAccount may `use` each interface. The interface's name, without its
+/// version, is the resource name under `interfaces.coracle.dev`.
 ///
 /// # Errors
 ///
-/// A sentence with the rule that is missing.
+/// Returns a message that spells out the missing rule.
 pub fn check_imports(
     options: &ServerOptions,
     view: &View,
@@ -61,7 +61,7 @@ pub fn check_imports(
 ///
 /// # Errors
 ///
-/// A 403 that names the forbidden action.
+/// Returns a 403 that names the forbidden action.
 pub fn check_call(
     options: &ServerOptions,
     view: &View,
@@ -84,12 +84,12 @@ pub fn check_call(
     )
 }
 
-/// Checks that a request's user has a verb on `keyvalues.coracle.dev`. The name is a
-/// ServiceAccount's, or empty for all of a namespace.
+/// Checks that a request's user has a verb on `keyvalues.coracle.dev`. `name` is the name of a
+/// ServiceAccount, or empty for the whole namespace.
 ///
 /// # Errors
 ///
-/// A 403 that names the forbidden action.
+/// Returns a 403 that names the forbidden action.
 pub fn check_key_values(
     options: &ServerOptions,
     view: &View,

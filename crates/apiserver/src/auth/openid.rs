@@ -1,5 +1,5 @@
-//! Where others learn how to check ServiceAccount tokens: OpenID Connect discovery and the public
-//! keys
+//! OpenID Connect discovery and the public keys, which let other services verify ServiceAccount
+//! tokens
 //! (<https://kubernetes.io/docs/tasks/configure-pod-container/configure-service-account/#service-account-issuer-discovery>).
 
 use coracle_api::cluster::settings::{CLUSTERS, NAME};
@@ -12,7 +12,7 @@ use crate::options::ServerOptions;
 const CONFIGURATION: &str = "/.well-known/openid-configuration";
 const KEYS: &str = "/openid/v1/jwks";
 
-/// Answers one of the two paths; `None` for any other.
+/// Serves the discovery document or the keys. Returns `None` for any other path.
 pub(crate) fn answer(
     options: &ServerOptions,
     view: &View,
@@ -37,7 +37,7 @@ pub(crate) fn answer(
     Some(Ok(response))
 }
 
-/// The keys in the cluster's record, which has them after their first replacement.
+/// Returns the keys in the cluster record. They are present only once the keys have been replaced.
 fn replaced_keys(view: &View) -> Option<String> {
     let record = view
         .object(&ObjectKey::new(CLUSTERS, "", NAME))?
@@ -47,8 +47,8 @@ fn replaced_keys(view: &View) -> Option<String> {
         .map(str::to_owned)
 }
 
-/// Clients find the keys where the issuer is: pods reach that name from every node, and the
-/// certificate of each member has it.
+/// Builds the discovery document. The keys are served under the issuer's URL, because pods can
+/// reach that name from every node and each member's certificate includes it.
 fn configuration(issuer: &str) -> String {
     json!({
         "issuer": issuer,

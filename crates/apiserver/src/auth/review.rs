@@ -1,4 +1,5 @@
-//! Reviews: questions about users and their rights, answered at once and never stored.
+//! Reviews: queries about users and their permissions, which are answered immediately and never
+//! stored.
 
 use coracle_api::json::{entries, items, strings, text};
 use coracle_api::{Cause, Gvk, Status, UserInfo};
@@ -16,7 +17,7 @@ use crate::request::options::WriteOptions;
 use crate::request::{ResourcePath, Verb, decode};
 use crate::step::Step;
 
-/// Answers a review; `None` when the path names no review.
+/// Handles a review. Returns `None` if the path does not name one.
 pub(crate) fn answer(
     run: &mut Run<'_>,
     path: &ResourcePath,
@@ -69,6 +70,7 @@ fn review(run: &mut Run<'_>, path: &ResourcePath, gvk: Gvk) -> Result<Step, Stat
                 "token is required for TokenReview in authentication",
             ));
         }
+        // Only the driver can verify a signature, so the response waits for a callout.
         let asked = Asked {
             object: value,
             encoding,
@@ -114,8 +116,8 @@ fn subject(spec: &Value) -> UserInfo {
     }
 }
 
-/// Validates the spec of an access review; `own` asks for the client itself, and a local one has a
-/// namespace.
+/// Validates the spec of an access review. `own` is set for a review of the client itself, and
+/// `namespace` for a local review.
 fn wrong(spec: &Value, own: bool, namespace: Option<&str>) -> Vec<Cause> {
     let mut causes = Causes::new();
     let path = FieldPath::new("spec");
@@ -154,7 +156,7 @@ fn wrong(spec: &Value, own: bool, namespace: Option<&str>) -> Vec<Cause> {
     causes.into_vec()
 }
 
-/// Whether the user may perform the action in the spec.
+/// Returns the review status that says whether the user may perform the action in `spec`.
 fn access(authority: Access<'_>, user: &UserInfo, spec: &Value) -> Value {
     let asked = if let Some(at) = spec
         .get("nonResourceAttributes")
@@ -194,7 +196,7 @@ fn access(authority: Access<'_>, user: &UserInfo, spec: &Value) -> Value {
     status
 }
 
-/// The `spec.nodeName` that a review's field selector asks for.
+/// Returns the single `spec.nodeName` that a review's field selector requires, or an empty string.
 fn selected_node(selector: &Value) -> &str {
     let requirements = selector["requirements"].as_array().into_iter().flatten();
     let mut of_node =
@@ -209,7 +211,7 @@ fn selected_node(selector: &Value) -> &str {
     }
 }
 
-/// The user's rules in a namespace.
+/// Returns the review status that lists the user's rules in a namespace.
 fn rules(authority: Access<'_>, user: &UserInfo, spec: &Value) -> Result<Value, Status> {
     let namespace = spec["namespace"].as_str().unwrap_or_default();
     if namespace.is_empty() {

@@ -1,7 +1,7 @@
 //! ServiceAccount tokens: their claims and their users.
 //!
-//! The driver has the private key, and signs and verifies. This module makes the claims and checks
-//! them against the state
+//! The driver holds the private key, and signs and verifies tokens. This module builds the claims
+//! and checks them against the cluster state
 //! (<https://kubernetes.io/docs/reference/access-authn-authz/service-accounts-admin/>).
 
 use std::time::Duration;
@@ -16,8 +16,8 @@ use serde_json::{Value, json};
 /// The default of [`crate::ServerOptions::issuer`].
 pub const ISSUER: &str = "https://kubernetes.default.svc.cluster.local";
 
-/// How long tokens stay valid after their bound object begins to terminate: it may still have work
-/// to finish. A token is also valid this long before its beginning.
+/// How long a token stays valid after its bound object starts terminating, since a pod may still
+/// have work to finish. A token is also accepted this long before its `nbf` time.
 const LEEWAY: Duration = Duration::from_mins(1);
 
 /// The issuer of the tokens in Secrets, which Kubernetes calls legacy tokens, and the prefix of
@@ -25,16 +25,16 @@ const LEEWAY: Duration = Duration::from_mins(1);
 const SECRET_ISSUER: &str = "kubernetes/serviceaccount";
 const SECRET_CLAIM: &str = "kubernetes.io/serviceaccount/";
 
-/// The prefix of the names of ServiceAccounts as users.
+/// The prefix of ServiceAccount user names.
 const USER_PREFIX: &str = "system:serviceaccount:";
 
-/// An object that a token is bound to besides its ServiceAccount, with the kind's name in the
-/// claims.
+/// An object, other than its ServiceAccount, that a token is bound to, with the name of its kind in
+/// the claims.
 pub(crate) type Bound<'a> = (&'static str, &'a Object);
 
-/// The claims of a token of an account for these audiences, valid for `seconds` from now; `id`
-/// tells it from any other. A use after `warn_after` seconds shows a client that does not reread
-/// its token.
+/// Builds the claims of a token for an account and audiences, valid for `seconds` from now. `id`
+/// uniquely identifies the token. Use of the token after `warn_after` seconds indicates a client
+/// that does not reload it.
 pub(crate) fn claims(
     account: &Object,
     bound: &[Bound<'_>],
@@ -63,8 +63,8 @@ pub(crate) fn claims(
     })
 }
 
-/// The claims of the token for a Secret of the type `kubernetes.io/service-account-token`. It is
-/// valid while the Secret holds it.
+/// Builds the claims of the token for a `kubernetes.io/service-account-token` Secret. The token is
+/// valid for as long as the Secret holds it.
 pub fn claims_for_secret(account: &Object, secret: &Object) -> Value {
     let ObjectKey {
         namespace, name, ..
@@ -91,6 +91,8 @@ fn user_of_secret(claims: &Value, view: &View) -> Result<UserInfo, String> {
         view.object(&ObjectKey::new(resource, claim("namespace"), claim(name)))
             .filter(|object| !object.is_terminating())
     };
+    // These tokens never expire. They are revoked by deleting or changing the Secret, so the claims
+    // must equal those of the token that it holds now.
     let held = named(SECRETS, "secret.name").and_then(|secret| {
         let token = BASE64_STANDARD
             .decode(secret.value(None)["data"]["token"].as_str()?)
@@ -118,20 +120,21 @@ fn reference(object: &Object) -> Value {
     json!({ "name": object.key().name, "uid": uid })
 }
 
-/// The token's user by its claims, and the matching `audiences`. The caller has verified the
-/// signature.
+/// Returns the user that a token's claims identify, and the matching `audiences`. The caller must
+/// have verified the signature.
 ///
 /// # Errors
 ///
-/// When the token has the wrong issuer or audience, is outside its validity, or has lost its
-/// account or bound object. The reason is for the log. A client only learns that the token is
-/// unknown.
+/// Fails if the token has the wrong issuer or audience, has expired or is not yet valid, or if its
+/// account or bound object no longer exists. The reason is meant for the log; the client only
+/// learns that the token is unknown.
 pub fn user_of(
     claims: &Value,
     view: &View,
     now: Timestamp,
     (issuer, audiences): (&str, &[&str]),
 ) -> Result<(UserInfo, Vec<String>), String> {
+    // A legacy token has no audience, so it is valid only for the API server itself.
     if claims["iss"] == SECRET_ISSUER && audiences.contains(&issuer) {
         return Ok((user_of_secret(claims, view)?, vec![issuer.to_owned()]));
     }
@@ -182,7 +185,7 @@ pub fn user_of(
         let Some(reference) = private.get(kind) else {
             continue;
         };
-        // A token of a pod names the pod's node, too, and stays valid without it.
+        // A pod's token also names the pod's node, but stays valid if that Node is deleted.
         if kind != "node" || private.get("pod").is_none() {
             alive(view, now, (resource, namespace), reference)?;
         }
@@ -199,7 +202,7 @@ pub fn user_of(
     Ok((user, shared))
 }
 
-/// The user of a ServiceAccount, without a uid.
+/// Returns the user of a ServiceAccount, without a uid.
 pub(crate) fn user_named(namespace: &str, account: &str) -> UserInfo {
     let groups = vec![
         "system:serviceaccounts".to_owned(),
@@ -233,7 +236,8 @@ fn user(namespace: &str, account: &Object, claims: &Value) -> UserInfo {
     user
 }
 
-/// The object of a claim, if it is there, the same, and not long since in deletion.
+/// Returns the object that a claim refers to, provided that it exists, has the same uid, and is not
+/// more than `LEEWAY` past its deletion timestamp.
 fn alive<'a>(
     view: &'a View,
     now: Timestamp,

@@ -1,5 +1,5 @@
-//! `metrics.k8s.io`: the usage of nodes and pods. The server asks the nodes on each request and
-//! stores nothing.
+//! `metrics.k8s.io`: the resource usage of nodes and pods. The server queries the nodes on each
+//! request and stores nothing.
 //!
 //! <https://kubernetes.io/docs/tasks/debug/debug-cluster/resource-metrics-pipeline/>
 
@@ -27,7 +27,7 @@ use crate::step::Step;
 /// The usage over a time window.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rates {
-    /// Nanoseconds of processor time a second.
+    /// Nanoseconds of CPU time per second.
     pub cpu_nanos: u64,
     /// Bytes of memory at the end of the window.
     pub memory_bytes: u64,
@@ -36,30 +36,26 @@ pub struct Rates {
 /// The usage of one container.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ContainerRates {
-    /// Its pod.
     pub pod: Uid,
-    /// Its name in the pod.
     pub name: String,
-    /// The container's usage.
     pub rates: Rates,
 }
 
 /// The usage of a node and its containers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeUsage {
-    /// The node's name.
     pub node: String,
     /// The end of the measured window.
     pub at: Timestamp,
     /// The length of the window.
     pub window: Duration,
-    /// The whole node.
+    /// The usage of the whole node.
     pub rates: Rates,
     /// The containers that ran during the whole window.
     pub containers: Vec<ContainerRates>,
 }
 
-/// The request that waits for the nodes' answers.
+/// A metrics request that is waiting for the nodes' reports.
 #[derive(Debug)]
 pub(crate) struct Question {
     resource: Resource,
@@ -71,7 +67,7 @@ pub(crate) struct Question {
     options: Option<ListOptions>,
 }
 
-/// Asks the nodes.
+/// Returns the callout that asks the nodes for their usage.
 pub(crate) fn ask(context: &Context<'_>, verb: Verb) -> Result<Step, Status> {
     let options = match verb {
         Verb::Get => None,
@@ -99,7 +95,7 @@ pub(crate) fn ask(context: &Context<'_>, verb: Verb) -> Result<Step, Status> {
 }
 
 impl Question {
-    /// The answer to the client, from the nodes' reports: a list of [`NodeUsage`].
+    /// Builds the response from the nodes' reports, which are a list of [`NodeUsage`].
     pub(crate) fn answer(&self, reports: Value, view: &View, now: Now) -> Response {
         let usages: Vec<NodeUsage> = match serde_json::from_value(reports) {
             Ok(usages) => usages,
@@ -178,7 +174,7 @@ impl Question {
         objects
     }
 
-    /// The metrics of an object, if the request selects it.
+    /// Returns the metrics of an object, or `None` if the request does not select it.
     fn object(
         &self,
         of: &Object,

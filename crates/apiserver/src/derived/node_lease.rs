@@ -1,5 +1,5 @@
-//! The Leases of nodes: `kube-node-lease` shows each node's last heartbeat, though heartbeats are
-//! never stored.
+//! Node Leases. `kube-node-lease` shows each node's last heartbeat, although heartbeats are never
+//! stored.
 //!
 //! Reads and watches derive them from the heartbeats in memory. A stored Lease with a node's name
 //! takes precedence. Writes do not see derived Leases.
@@ -13,7 +13,6 @@ use coracle_base::Timestamp;
 use coracle_store::View;
 use serde_json::json;
 
-/// Where the Leases are.
 const NAMESPACE: &str = "kube-node-lease";
 /// The kubelet's default lease duration.
 const DURATION_SECONDS: i64 = 40;
@@ -29,8 +28,8 @@ pub(crate) fn are_among(resource: &GroupResource, namespace: Option<&str>) -> bo
 pub struct Heartbeats(Arc<RwLock<BTreeMap<String, Timestamp>>>);
 
 impl Heartbeats {
-    /// Notes a sign of life of a node, if there is such a Node: a stranger's must not fill the
-    /// memory.
+    /// Records a node's heartbeat. Heartbeats without a matching Node are ignored, so that unknown
+    /// senders cannot fill up memory.
     pub fn note(&self, view: &View, node: &str, now: Timestamp) {
         let exists = |node: &str| view.object(&ObjectKey::new(NODES, "", node)).is_some();
         if !exists(node) {
@@ -38,13 +37,14 @@ impl Heartbeats {
         }
         let mut heard = self.0.write().unwrap_or_else(PoisonError::into_inner);
         if heard.insert(node.to_owned(), now).is_none() && heard.len().is_power_of_two() {
-            // Forgets deleted nodes. A look at every new node would be quadratic.
+            // Forget deleted nodes only when the size reaches a power of two. Doing so for every
+            // new node would take quadratic time.
             heard.retain(|node, _| exists(node));
         }
     }
 
-    /// The Lease of a node, made up; `None` for a Lease of another kind, a node that is not there
-    /// or was never heard of.
+    /// Derives a node's Lease. Returns `None` if the key is not that of a node Lease, or if the
+    /// node does not exist or has never sent a heartbeat.
     pub(crate) fn lease(&self, view: &View, key: &ObjectKey) -> Option<Arc<Object>> {
         if key.resource != LEASES || &*key.namespace != NAMESPACE {
             return None;
@@ -61,7 +61,7 @@ impl Heartbeats {
         )
     }
 
-    /// The Lease that a Node has after a heartbeat at this time.
+    /// Builds the Lease of a Node whose last heartbeat was at `heard`.
     pub(crate) fn lease_of(view: &View, node: &Object, heard: Timestamp) -> Option<Arc<Object>> {
         let key = ObjectKey::new(LEASES, NAMESPACE, &node.key().name);
         let name = &*key.name;

@@ -1,9 +1,9 @@
-//! `apidiscovery.k8s.io/v2` APIGroupDiscoveryList: everything in one answer.
+//! `apidiscovery.k8s.io/v2` APIGroupDiscoveryList: all of discovery in one response.
 
 use coracle_api::{Gvk, Registry, Resource};
 use serde_json::{Value, json};
 
-/// The core group alone, or all the others.
+/// Lists only the core group if `core` is set, and all other groups otherwise.
 pub(super) fn list(registry: &Registry, core: bool) -> Value {
     let groups = registry
         .groups()

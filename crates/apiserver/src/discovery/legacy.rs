@@ -1,4 +1,4 @@
-//! The older discovery: APIVersions, APIGroupList, APIGroup, APIResourceList.
+//! Legacy discovery: APIVersions, APIGroupList, APIGroup and APIResourceList.
 
 use coracle_api::{Registry, Resource, Subresource};
 use serde_json::{Value, json};

@@ -1,8 +1,8 @@
 //! `/openapi/v3` with a document for each group and version, and `/openapi/v2`.
 //!
-//! The server makes the built-in documents once, and a document of custom resources for each
-//! request that lacks it. The hash of such a document comes from the revisions of its definitions,
-//! so the index needs no document.
+//! The server builds the documents of built-in kinds once. It builds a document of custom resources
+//! whenever a client does not have it cached. That document's hash comes from the revisions of its
+//! CRDs, so serving the index does not require building any of them.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, OnceLock, PoisonError};
@@ -16,8 +16,8 @@ use crate::extension::aggregator;
 use crate::options::ServerOptions;
 use crate::request::negotiate::{clauses, not_acceptable};
 
-/// The documents of the built-in kinds, made when one is first asked for: most programs that embed
-/// a cluster never do.
+/// The documents of the built-in kinds. They are built on first use, because most programs that
+/// embed a cluster never need them.
 #[derive(Debug)]
 pub struct OpenApi {
     descriptions: fn() -> String,
@@ -31,8 +31,8 @@ impl Default for OpenApi {
 }
 
 impl OpenApi {
-    /// Documents with descriptions from a text in the form of [`DescriptionTable`]. The server
-    /// reads the text once and keeps only the documents.
+    /// Creates documents whose descriptions come from a string in the format of
+    /// [`DescriptionTable`]. The server reads the string once and keeps only the documents.
     pub fn described_by(descriptions: fn() -> String) -> Self {
         Self {
             descriptions,
@@ -52,7 +52,7 @@ struct Documents {
     by_path: BTreeMap<String, Document>,
     /// The descriptions that the documents of custom resources need.
     descriptions: String,
-    /// The last document of version 2.
+    /// The most recently built OpenAPI v2 document.
     version_2: Mutex<Option<Document>>,
 }
 
@@ -126,6 +126,8 @@ impl Documents {
         let mut hashes: BTreeMap<_, _> = all
             .map(|one| (openapi::document_path(one), self.hash(registry, one)))
             .collect();
+        // An aggregated API server's entry replaces the local one. Without a hash, the path is not
+        // listed at all.
         for (path, hash) in aggregated {
             hashes.remove(&path);
             hashes.extend(hash.map(|hash| (path, hash)));
@@ -142,6 +144,8 @@ impl Documents {
             _ if accepts_json(request) => (v2::Encoding::Json, "application/json"),
             _ => return Err(not_acceptable()),
         };
+        // The v3 index covers the hash of every document, so it changes whenever the v2 document
+        // would.
         let hash = openapi::hash(&[&self.index(registry, Vec::new()), media.as_bytes()].concat());
         Ok(answer_with(request, media, &hash, &|| {
             let last = || {
@@ -152,6 +156,8 @@ impl Documents {
             if let Some(document) = last().as_ref().filter(|document| document.hash == hash) {
                 return document.body.clone();
             }
+            // The lock is not held while building. Concurrent requests may duplicate the work, but
+            // they do not wait for each other.
             let all = registry.group_versions().into_iter();
             let mut documents =
                 all.filter_map(|one| serde_json::from_slice(&self.body(registry, one)).ok());
@@ -165,7 +171,7 @@ impl Documents {
     }
 }
 
-/// Answers a path below `/openapi/`.
+/// Serves a path under `/openapi/`.
 pub(crate) fn answer(
     options: &ServerOptions,
     view: &View,
@@ -215,8 +221,8 @@ fn accepts_json(request: &Request) -> bool {
     accept.trim().is_empty() || clauses(accept).iter().any(|clause| json(clause.media))
 }
 
-/// Answers with a document. A URL with its current hash is cacheable for ever, and one with another
-/// hash redirects.
+/// Responds with a document. A URL with the current hash can be cached forever, and one with
+/// another hash is redirected.
 fn answer_with(
     request: &Request,
     media: &str,

@@ -1,7 +1,8 @@
-//! Aggregated API servers: an APIService hands one version of a group to a server behind a Service.
+//! Aggregated API servers: an APIService delegates one version of a group to a server behind a
+//! Service.
 //!
-//! This server authenticates and authorizes the request. The driver then passes it on and names the
-//! user in headers.
+//! This server authenticates and authorizes the request. The driver then forwards it, identifying
+//! the user in headers.
 
 mod checker;
 mod discovery;
@@ -27,15 +28,15 @@ pub(crate) use self::discovery::{merged, openapi_hashes};
 pub use self::sweep::Sweep;
 use crate::tunnel::TunnelSpec;
 
-/// The common name of the certificate that the API server shows to aggregated API servers.
+/// The common name of the client certificate that the API server presents to aggregated API
+/// servers.
 pub const FRONT_PROXY: &str = "front-proxy-client";
 
 /// The server of an APIService.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Backend {
-    /// Its Service.
     pub endpoint: Endpoint,
-    /// The authorities that vouch for it, in PEM; empty for those of the machine. `None` for
+    /// The trusted CA certificates in PEM format; empty to use the system's roots. `None` for
     /// `insecureSkipTLSVerify`.
     pub ca_bundle: Option<Bytes>,
 }
@@ -49,7 +50,7 @@ struct ApiService {
     version: String,
     group_priority: i64,
     version_priority: i64,
-    /// `None` for a local one.
+    /// `None` for a local APIService.
     backend: Option<Backend>,
     /// The condition `Available`, or null.
     condition: Value,
@@ -91,9 +92,9 @@ impl ApiService {
         self.condition["status"] == "True"
     }
 
-    /// The server that answers for the version, unless this one does. The built-in versions stay
-    /// here, because controllers read them from the store. Another server may take over the
-    /// metrics, for as long as it is available.
+    /// Returns the backend that serves this version, or `None` if this server does. Built-in
+    /// versions are never delegated, because controllers read them from the store. The exception is
+    /// the metrics API, which another server may take over while it is available.
     fn serving(&self) -> Option<&Backend> {
         let builtin = Registry::builtin();
         let mut versions = builtin
@@ -107,12 +108,12 @@ impl ApiService {
     }
 }
 
-/// Passes an authorized request on, where an aggregated API server has its path. That server also
-/// has its OpenAPI v3 document.
+/// Forwards an authorized request if an aggregated API server handles its path. That server also
+/// provides its own OpenAPI v3 document.
 ///
 /// # Errors
 ///
-/// 503 while that server is not available.
+/// Returns 503 while that server is unavailable.
 pub(crate) fn pass_on(view: &View, request: &Request) -> Result<Option<TunnelSpec>, Status> {
     if view.count(&API_SERVICES, None) == 0 {
         return Ok(None);
@@ -131,6 +132,8 @@ pub(crate) fn pass_on(view: &View, request: &Request) -> Result<Option<TunnelSpe
         "",
         &format!("{version}.{group}"),
     ));
+    // The name alone is ambiguous: a version with a dot in the path could select another group's
+    // APIService.
     let Some(service) = service.filter(|service| service.group == group) else {
         return Ok(None);
     };

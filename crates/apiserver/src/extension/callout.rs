@@ -1,7 +1,7 @@
-//! Questions to the driver during a request, and the handling of their answers.
+//! Callouts: what a request asks of the driver, and how the answers are handled.
 //!
-//! The API server asks as plain data; the driver carries a question out, and a simulation answers
-//! it from a script.
+//! The API server describes each callout as plain data. The driver carries it out, or a simulation
+//! answers it from a script.
 
 use coracle_api::{Response, Status};
 use coracle_base::Now;
@@ -13,23 +13,17 @@ use crate::auth::service_account;
 use crate::derived::metrics::Question;
 use crate::request::negotiate::Encoding;
 
-/// A question to the driver, as plain data: signing and token reviews come here.
+/// An operation that a request needs from the driver, such as signing or verifying a token.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub enum Callout {
-    /// Sign these claims with the key of the cluster's ServiceAccount tokens. The answer is the
-    /// token, a text.
-    SignToken {
-        /// The claims of the token.
-        claims: Value,
-    },
-    /// Check the signature of a bearer token of any kind. The answer is `{"claims": ...}` for a
-    /// token of that key, `{"user": {"username": ..., "uid": ..., "groups": [...]}}` for any other
-    /// whose user is known, and null for an unknown one.
-    CheckToken {
-        /// The token.
-        token: String,
-    },
+    /// Sign these claims with the cluster's ServiceAccount token key. The answer is the token, as a
+    /// string.
+    SignToken { claims: Value },
+    /// Verify a bearer token of any kind. The answer is `{"claims": ...}` for a token signed with
+    /// the ServiceAccount token key, `{"user": {"username": ..., "uid": ..., "groups": [...]}}` for
+    /// any other token of a known user, and null for an unknown token.
+    CheckToken { token: String },
     /// Ask all reachable nodes for their usage. The answer is a list of
     /// [`NodeUsage`](crate::NodeUsage).
     Usage,
@@ -43,13 +37,12 @@ pub enum Callout {
 pub(crate) struct Asked {
     /// The response object, without the callout's part.
     pub(crate) object: Value,
-    /// How the answer is written.
+    /// How the response is encoded.
     pub(crate) encoding: Encoding,
-    /// The use of the callout's answer.
     pub(crate) purpose: Purpose,
 }
 
-/// The use of a callout's answer.
+/// What a callout's answer is needed for.
 #[derive(Debug)]
 pub(crate) enum Purpose {
     /// The token of a TokenRequest.
@@ -61,7 +54,7 @@ pub(crate) enum Purpose {
 }
 
 impl Asked {
-    /// The answer to the client.
+    /// Completes the response with the outcome of the callout.
     pub(crate) fn answer(
         mut self,
         outcome: Result<Value, Status>,
@@ -97,7 +90,7 @@ fn review(spec: &Value, answer: &Value, issuer: &str, view: &View, now: Now) -> 
         stated
     };
     if answer["user"].is_object() {
-        // Other tokens are for the API server alone.
+        // Tokens other than ServiceAccount tokens are valid only for the API server.
         return if audiences.contains(&issuer) {
             json!({ "authenticated": true, "user": answer["user"], "audiences": [issuer] })
         } else {

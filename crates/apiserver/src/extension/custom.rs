@@ -24,12 +24,12 @@ use self::conversion::Webhook;
 use crate::error::definition_terminating;
 use crate::request::ResourcePath;
 
-/// One version of one custom resource. A clone copies pointers.
+/// One version of a custom resource. It is cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct Custom {
     pub(crate) definition: Arc<Definition>,
     compiled: Arc<Compiled>,
-    /// The place of the version in the definition.
+    /// The index of the version in the CRD.
     index: usize,
 }
 
@@ -45,13 +45,13 @@ pub(crate) struct Version {
     pub(crate) schema: Arc<Schema>,
     pub(crate) rules: Arc<Rules>,
     pub(crate) scale: Option<ScalePaths>,
-    /// A hash of the version's part of the definition. An object with this stamp needs no pruning
-    /// and no defaults when it is read.
+    /// A hash of this version's part of the CRD. An object with this stamp needs no pruning or
+    /// defaulting when it is read.
     stamp: String,
 }
 
 impl Custom {
-    /// The custom resource of a registry's row; `None` for a built-in one.
+    /// Returns the custom resource for a registry entry, or `None` if the resource is built in.
     pub(crate) fn of(registry: &Registry, resource: &Resource) -> Option<Self> {
         let definition = Arc::clone(registry.definition(&resource.group_resource)?);
         let compiled = definition.compiled(|| Compiled {
@@ -116,8 +116,8 @@ impl Custom {
         })
     }
 
-    /// The object without the fields that this version does not know, and with this version's
-    /// `apiVersion`.
+    /// Returns the object without the fields that this version does not define, and with this
+    /// version's `apiVersion`.
     fn pruned(&self, object: &Value) -> Result<Value, Status> {
         let decoded = decode_value(
             &self.version().schema,
@@ -130,7 +130,7 @@ impl Custom {
         Ok(object)
     }
 
-    /// The condition under which a new object may be stored: its definition is not terminating.
+    /// Returns the precondition for storing a new object: its CRD must not be terminating.
     pub(crate) fn admit_creation(&self, name: &str) -> Result<DeferredOp, Status> {
         if self
             .definition
@@ -144,12 +144,13 @@ impl Custom {
                 name,
             ));
         }
+        // The CRD may start terminating before this write is applied, so the store checks again.
         Ok(DeferredOp::NotTerminating(
             self.definition.object.key().clone(),
         ))
     }
 
-    /// Whether the definition is gone from a view, or has another `spec` there.
+    /// Whether the CRD has been deleted from `view`, or has a different `spec` there.
     pub(crate) fn is_outdated(&self, view: &View) -> bool {
         let known = self.definition.object.metadata();
         let found = view
@@ -183,8 +184,8 @@ fn deprecation(gvk: &Gvk, version: &Value, all: &[Value]) -> Option<String> {
     ))
 }
 
-/// Unlike a built-in object, a custom object must state the `apiVersion` and the `kind` of its
-/// path.
+/// Checks that a custom object states the `apiVersion` and `kind` of its path. Built-in objects may
+/// omit them.
 pub(crate) fn check_kind(meta: &TypeMeta, gvk: &Gvk, name: &str) -> Result<(), Status> {
     let stated = &meta.api_version;
     let expected = gvk.api_version();
@@ -210,13 +211,13 @@ pub(crate) fn check_kind(meta: &TypeMeta, gvk: &Gvk, name: &str) -> Result<(), S
     Ok(())
 }
 
-/// The storage version of a definition, for controllers only. They must delete the objects even if
-/// no version is served.
+/// Returns the storage version of a CRD, but only to controllers. They must be able to delete its
+/// objects even if no version is served.
 ///
 /// # Errors
 ///
-/// 404 for every other request. Behind Kubernetes' sentence it says why the server has no such
-/// resource.
+/// Returns 404 for every other request. The message is Kubernetes', followed by the reason why the
+/// resource is not served.
 pub(crate) fn unserved<'a>(
     registry: &'a Registry,
     path: &ResourcePath,

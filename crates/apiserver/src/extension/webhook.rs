@@ -1,9 +1,10 @@
-//! Calls of webhooks in the middle of a request, for admission and for conversion.
+//! Webhook calls in the middle of a request, for admission and conversion.
 //!
-//! A verb calls a webhook like a function, through [`Calls`]. The first time, the call is noted and
-//! the verb returns early. The machine hands the call to the driver. Then it runs the verb again
-//! with the same view, time and generator, and the verb finds the answer. So a verb has no state
-//! between calls, and it must make the same calls in the same order each time.
+//! A verb calls a webhook like a function, through [`Calls`]. The first time, the call is recorded
+//! and the verb returns early. The machine hands the call to the driver, then runs the verb again
+//! with the same view, time and random number generator, and this time the verb finds the reply. A
+//! verb therefore keeps no state between calls, and must make the same calls in the same order on
+//! every run.
 
 mod script;
 
@@ -18,15 +19,17 @@ use serde_json::Value;
 
 pub use self::script::WebhookScript;
 
-/// How many bytes of answers one run of a request keeps.
+/// The maximum total size of the responses that one run of a request keeps, in bytes.
 const ANSWERS_BYTES_MAX: usize = 128 << 20;
-/// How many bytes of reviews are under way for one request. Further calls wait for the next turn.
+/// The maximum total size of the reviews in flight for one request, in bytes. Further calls wait
+/// for the next round.
 const REVIEWS_BYTES_MAX: usize = 32 << 20;
-/// How many calls are under way for one request.
+/// The maximum number of calls in flight for one request.
 const CALLS_AT_ONCE_MAX: usize = 64;
-/// How many calls one run of a request makes. Each turn repeats the work of the turns before it.
+/// The maximum number of calls in one run of a request. Each round repeats the work of all earlier
+/// rounds.
 const CALLS_MAX: usize = 256;
-/// How much of a failed answer's body an error shows, in characters.
+/// The maximum number of characters of a failed response's body that an error quotes.
 const SHOWN_MAX: usize = 512;
 
 /// One POST of JSON to a webhook, over TLS.
@@ -34,22 +37,22 @@ const SHOWN_MAX: usize = 512;
 pub struct WebhookCall {
     /// The name of the webhook; for a conversion, the name of the CustomResourceDefinition.
     pub name: String,
-    /// Where the webhook is, and which authorities vouch for it.
+    /// The webhook's address and the CAs to trust.
     pub client: Arc<ClientConfig>,
-    /// The time for the whole call, in whole seconds. After it the outcome is
+    /// The timeout of the whole call, in whole seconds. When it expires, the outcome is
     /// [`WebhookCall::TIMED_OUT`].
     pub timeout: Duration,
     /// The AdmissionReview or ConversionReview, as JSON.
     pub body: Bytes,
-    /// The driver fails the call when the body of the answer has more bytes.
+    /// The driver fails the call if the response body has more bytes than this.
     pub answer_bytes_max: usize,
 }
 
-/// The answer of a webhook with any status code, or the reason why the driver got none.
+/// A webhook's response, with any status code, or the reason why the driver received none.
 pub type WebhookOutcome = Result<Response, String>;
 
 impl WebhookCall {
-    /// The reason of a call that took too long, in Go's words: clients look for them.
+    /// The error of a call that timed out. It uses Go's wording, which clients match on.
     pub const TIMED_OUT: &str = "context deadline exceeded";
 
     /// The path and query of the request. The query tells the webhook how much time it has.
@@ -57,7 +60,7 @@ impl WebhookCall {
         format!("{}?timeout={}s", self.client.path, self.timeout.as_secs())
     }
 
-    /// The URL, as errors show it.
+    /// Returns the URL as it appears in error messages.
     pub fn url(&self) -> String {
         format!(
             "https://{}{}",
@@ -72,15 +75,15 @@ impl WebhookCall {
 pub(crate) struct Reply {
     /// The uid that the review was sent with.
     pub(crate) uid: String,
-    /// The JSON of a successful answer, or the error of Kubernetes' client, as in
-    /// `Post "https://...": ...`.
+    /// The JSON body of a successful response, or an error worded like that of Kubernetes' client,
+    /// as in `Post "https://...": ...`.
     pub(crate) body: Result<Value, String>,
 }
 
 /// The calls of one run of a request, in the order in which the verb makes them.
 #[derive(Debug)]
 pub(crate) struct Calls {
-    /// Gives the uids of reviews.
+    /// Generates the uids of reviews.
     rng: Rng,
     replies: Vec<Arc<Reply>>,
     reply_bytes: usize,
@@ -101,20 +104,22 @@ impl Calls {
         }
     }
 
-    /// The reply to the call that `make` builds around a fresh uid. `make` runs only while the
-    /// reply is missing.
+    /// Returns the reply to the call that `make` builds around a fresh uid. `make` runs only while
+    /// the reply is missing.
     ///
-    /// A verb that makes several calls before it returns the first error has them carried out in
-    /// parallel.
+    /// If a verb makes several calls before returning the first error, the driver carries them out
+    /// in parallel.
     ///
     /// # Errors
     ///
-    /// While the reply is missing. The verb returns the error, and the client never sees it. 500
-    /// beyond [`CALLS_MAX`].
+    /// Fails while the reply is missing. The verb must return that error, which the client never
+    /// sees. Returns 500 beyond [`CALLS_MAX`] calls.
     pub(crate) fn call(
         &mut self,
         make: impl FnOnce(&str) -> WebhookCall,
     ) -> Result<Arc<Reply>, Status> {
+        // Replies are matched to calls by position alone, which is why every run must make the same
+        // calls in the same order.
         if let Some(reply) = self.replies.get(self.taken) {
             self.taken += 1;
             return Ok(Arc::clone(reply));
@@ -143,7 +148,7 @@ impl Calls {
         self.wanted.iter().map(|(_, call)| call.clone()).collect()
     }
 
-    /// Takes the outcomes of [`Self::wanted`], in their order. The verb starts over after this.
+    /// Records the outcomes of [`Self::wanted`], in the same order. The verb then starts over.
     pub(crate) fn answered(&mut self, outcomes: Vec<WebhookOutcome>) {
         assert_eq!(
             self.wanted.len(),
@@ -169,13 +174,13 @@ impl Calls {
         self.taken = 0;
     }
 
-    /// Drops all calls and replies: the next run is about another view or another object.
+    /// Drops all calls and replies, because the next run uses a different view or object.
     pub(crate) fn forget(&mut self) {
         *self = Self::new(self.rng.clone());
     }
 }
 
-/// The JSON of an answer, or the error in the words of Kubernetes' client.
+/// Parses a response as JSON, or returns an error worded like that of Kubernetes' client.
 fn read(status: u16, body: &[u8]) -> Result<Value, String> {
     let value = serde_json::from_slice::<Value>(body);
     if (200..=206).contains(&status) {

@@ -1,8 +1,7 @@
-//! A DELETE of a collection on its way: many small transactions, a round of them under way at one
-//! time.
+//! Deletion of a collection, as many small transactions that are proposed in rounds.
 //!
-//! It keeps no view between rounds. Each round uses the newest view and retries the objects that
-//! changed meanwhile.
+//! No view is kept between rounds. Each round uses the latest view, and retries the objects that
+//! changed in the meantime.
 
 use std::collections::VecDeque;
 
@@ -16,8 +15,8 @@ use crate::context::{Routed, Run};
 use crate::error;
 use crate::verb::delete_collection::delete_one;
 
-/// The most deletions of a collection in one round. They fill one log entry without delaying other
-/// requests on the thread.
+/// The maximum number of deletions in one round. They fill one log entry without delaying other
+/// requests on the same thread.
 const ROUND_MAX: usize = 512;
 
 /// An object that is to be deleted.
@@ -53,7 +52,7 @@ impl Collection {
         }
     }
 
-    /// The next round; it is empty when everything is done.
+    /// Returns the transactions of the next round, or none when the deletion is complete.
     pub(super) fn next(&mut self, run: &mut Run<'_>) -> Result<Vec<Transaction>, Status> {
         let mut transactions = Vec::new();
         while transactions.len() < ROUND_MAX
@@ -61,7 +60,8 @@ impl Collection {
         {
             let outcome = delete_one(&mut self.routed.context(run), &deletion.key);
             if run.calls.is_waiting() && transactions.is_empty() {
-                // The same object comes first when the webhooks have answered.
+                // Replies are matched by position, so this object must be first when the run
+                // resumes.
                 self.left.push_front(deletion);
                 return outcome.map(|_| transactions);
             }
@@ -73,7 +73,8 @@ impl Collection {
                 }
                 Ok(None) => {}
                 Err(status) if transactions.is_empty() => return Err(status),
-                // The earlier objects go first. This one is refused again in its turn.
+                // Propose the earlier deletions first. This object is tried again in the next
+                // round.
                 Err(_) => {
                     self.left.push_front(deletion);
                     break;
@@ -118,7 +119,7 @@ impl Collection {
         ))
     }
 
-    /// The answer, once nothing is left.
+    /// Returns the response to send once all objects are deleted.
     pub(super) fn into_response(self) -> Response {
         self.response
     }

@@ -1,4 +1,4 @@
-//! Decides whether a refused write runs again.
+//! Decides whether to retry a rejected write.
 
 use std::time::Duration;
 
@@ -6,25 +6,25 @@ use coracle_api::ObjectKey;
 use coracle_base::Instant;
 use coracle_store::Refused;
 
-/// How long other writes of its object may overtake a write. One concurrent writer wins each round,
-/// so no small count suffices.
+/// How long a write keeps retrying while other writes to the same object win. The limit is a
+/// duration because one concurrent writer wins each round, so no small retry count would be enough.
 const OVERTAKEN_MAX: Duration = Duration::from_secs(30);
-/// How often a write runs again after other conflicts. Such a conflict does not prove that another
-/// writer has advanced.
+/// The maximum number of retries after other conflicts. Such a conflict does not prove that another
+/// writer has made progress.
 const RETRIES_MAX: u32 = 5;
-/// How often another generated name is tried.
+/// The maximum number of retries with another generated name.
 const NAME_RETRIES_MAX: u32 = 8;
 
-/// The refusals of one write so far.
+/// The rejections of one write so far.
 #[derive(Debug, Default)]
 pub(super) struct Retries {
-    /// When another write of the object first overtook this one.
+    /// When this write first lost to another write of the same object.
     overtaken_since: Option<Instant>,
     others: u32,
 }
 
 impl Retries {
-    /// Counts the refusal of a write of `key`, and says whether the write may run again.
+    /// Records a rejected write of `key`, and returns whether it may be retried.
     pub(super) fn allow(
         &mut self,
         now: Instant,
@@ -52,7 +52,7 @@ mod tests {
 
     use super::*;
 
-    /// How often a write that is refused once a second runs again.
+    /// Counts the retries of a write that is rejected once per second.
     fn runs(key: &ObjectKey, refused: &Refused) -> usize {
         let mut retries = Retries::default();
         let seconds = (0..100).map(|second| Instant::from_nanos(1) + Duration::from_secs(second));

@@ -1,5 +1,5 @@
-//! Bodies as values: JSON, YAML or protobuf, checked against the schema table, with Kubernetes'
-//! error messages.
+//! Decodes JSON, YAML and protobuf bodies against the schema table, with Kubernetes' error
+//! messages.
 
 use coracle_api::codec::decode::{
     DecodeError, Decoded, Strictness, TypeMeta, decode_json, decode_value,
@@ -15,10 +15,10 @@ use crate::context::Context;
 use crate::request::negotiate::{BodyMedia, body_media};
 use crate::request::options::DeleteOptions;
 
-/// How much of a body that cannot be read is shown.
+/// How many bytes of a malformed body an error quotes.
 const SUMMARY_BYTES: usize = 30;
 
-/// The request's body as an object of its resource, in the form in which it is stored.
+/// Decodes the request body as an object of its resource, in stored form.
 pub(crate) fn object(context: &mut Context<'_>, validation: Strictness) -> Result<Value, Status> {
     let gvk = &context.resource.gvk;
     let type_id = context.resource.type_id;
@@ -28,7 +28,7 @@ pub(crate) fn object(context: &mut Context<'_>, validation: Strictness) -> Resul
     Ok(decoded.value)
 }
 
-/// The request's body as an object of a kind that is no resource of its own.
+/// Decodes the request body as a kind that has no resource of its own.
 pub(crate) fn of_kind(
     context: &mut Context<'_>,
     group: &'static str,
@@ -54,7 +54,7 @@ pub(crate) fn type_of(registry: &Registry, gvk: &Gvk) -> Result<TypeId, Status> 
         .ok_or_else(|| Status::internal(format!("type {name} is not known")))
 }
 
-/// The `DeleteOptions` of the request's body, or of its query where it has no body.
+/// Reads `DeleteOptions` from the request body, or from the query if there is no body.
 pub(crate) fn delete_options(context: &Context<'_>) -> Result<DeleteOptions, Status> {
     let request = context.request;
     let schema = context.registry.schema();
@@ -86,7 +86,7 @@ pub(crate) fn delete_options(context: &Context<'_>) -> Result<DeleteOptions, Sta
     )
 }
 
-/// A protobuf body of its declared kind, in full; none where it cannot be read.
+/// Decodes a protobuf body as the kind that it declares. Returns `None` if it cannot be decoded.
 pub(crate) fn any(registry: &Registry, body: &[u8]) -> Option<Value> {
     let envelope = Envelope::open(body).ok()?;
     let GroupVersion { group, version } = GroupVersion::parse(&envelope.type_meta.api_version)?;
@@ -102,7 +102,7 @@ pub(crate) fn any(registry: &Registry, body: &[u8]) -> Option<Value> {
     Some(value)
 }
 
-/// A decoded body of a stated kind and type.
+/// Decodes the request body as the given kind and type.
 pub(crate) fn read(
     registry: &Registry,
     request: &coracle_api::Request,
@@ -146,12 +146,15 @@ pub(crate) fn read(
             )
         }
         (Body::Empty, _) => {
+            // Parsing an empty input yields the same error that an empty JSON body would get.
             let error = TypeMeta::of_json(b"")
                 .err()
                 .unwrap_or(DecodeError::Syntax("EOF".into()));
             return Err(unrecognized(gvk, &error, b""));
         }
     };
+    // The kind is checked before a decoding error is reported, because a wrong kind is the more
+    // useful message.
     check_kind(registry, &meta, gvk)?;
     let Decoded {
         mut value,
@@ -161,7 +164,7 @@ pub(crate) fn read(
     Ok(Decoded { value, warnings })
 }
 
-/// A custom object has no protobuf form, and must state its kind.
+/// Decodes a custom object, which has no protobuf encoding and must state its kind.
 fn read_custom(
     schema: &Schema,
     request: &coracle_api::Request,
@@ -220,7 +223,7 @@ pub(crate) fn unreadable(gvk: &Gvk, error: &dyn std::fmt::Display) -> Status {
     ))
 }
 
-/// A value with the kind and `apiVersion` of a resource.
+/// Sets a value's `kind` and `apiVersion` to those of a resource.
 pub(crate) fn with_kind(resource: &Resource, mut value: Value) -> Value {
     set_kind(&resource.gvk, &mut value);
     value
@@ -234,7 +237,7 @@ pub(crate) fn meta_of(value: &Value) -> TypeMeta {
     }
 }
 
-/// The body's kind and version, where it states them, must be those that the path is for.
+/// Checks that the body's kind and version, if it states them, match those of the path.
 pub(crate) fn check_kind(registry: &Registry, meta: &TypeMeta, gvk: &Gvk) -> Result<(), Status> {
     let kind = if meta.kind.is_empty() {
         gvk.kind.to_string()
@@ -250,6 +253,7 @@ pub(crate) fn check_kind(registry: &Registry, meta: &TypeMeta, gvk: &Gvk) -> Res
     if kind == gvk.kind && stated == expected {
         return Ok(());
     }
+    // The body is rejected. The rest only picks the message that Kubernetes would give.
     let parsed = GroupVersion::parse(&stated);
     let version = parsed.as_ref().map_or(stated.as_str(), |gv| &gv.version);
     let known = parsed
@@ -319,12 +323,11 @@ fn unrecognized_because(gvk: &Gvk, why: &str, body: &[u8]) -> Status {
     ))
 }
 
-/// A YAML body as a value.
 fn from_yaml(body: &[u8]) -> Result<Value, Status> {
     yaml::parse(body).map_err(|error| not_yaml(&error))
 }
 
-/// The answer to a body that is not one YAML document.
+/// 400: the body is not a single YAML document.
 pub(crate) fn not_yaml(error: &yaml::YamlError) -> Status {
     let advice = "; this path takes one object, and POST /coracle/v1/apply takes a whole file";
     let advice = if error.problem == yaml::YamlProblem::SeveralDocuments {

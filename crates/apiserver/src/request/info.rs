@@ -1,4 +1,4 @@
-//! What a request asks of which object, for a driver that selects requests by that.
+//! The verb and object of a request, for drivers that select requests by them.
 
 use coracle_api::codec::yaml;
 use coracle_api::{Body, ObjectKey, Registry, Request};
@@ -16,7 +16,7 @@ pub struct RequestInfo {
     /// The stored resource, the namespace and the name; an absent part is empty. The name of a new
     /// object comes from the body.
     pub key: ObjectKey,
-    /// Such as `status`; empty for the object itself.
+    /// The subresource, such as `status`; empty for the object itself.
     pub subresource: String,
     /// The path of the object without its subresource, or of the collection without a name.
     pub path: String,
@@ -25,7 +25,7 @@ pub struct RequestInfo {
 }
 
 impl RequestInfo {
-    /// `None` for a request that names no served resource.
+    /// Describes a request. Returns `None` if it is not for a served resource.
     pub fn of(registry: &Registry, request: &Request) -> Option<Self> {
         let Target::Resource(path) = path::parse(&request.path) else {
             return None;
@@ -57,8 +57,7 @@ impl RequestInfo {
     }
 }
 
-/// Whether an object, a merge patch, a JSON patch or the options of a deletion name a
-/// `resourceVersion`.
+/// Whether an object, merge patch, JSON patch or `DeleteOptions` specifies a `resourceVersion`.
 fn names_version(body: &Value) -> bool {
     let is_named = |part: &str| {
         body[part]["resourceVersion"]

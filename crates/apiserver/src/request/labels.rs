@@ -14,18 +14,17 @@ pub struct RequestLabels {
     pub verb: &'static str,
     /// The API group; empty for the core group.
     pub group: String,
-    /// The group's version.
     pub version: String,
-    /// The plural.
+    /// The plural name of the resource.
     pub resource: String,
-    /// Such as `status`.
+    /// The subresource, such as `status`.
     pub subresource: String,
     /// `resource` for one object, otherwise `namespace` or `cluster`.
     pub scope: &'static str,
 }
 
 impl RequestLabels {
-    /// Reads the request's method, path, query and content type.
+    /// Derives the labels from the request's method, path, query and content type.
     pub fn of(registry: &Registry, request: &Request) -> Self {
         let is_apply = request
             .content_type

@@ -1,8 +1,9 @@
-//! Content negotiation: which representation an `Accept` header asks for, and which a body is in.
+//! Content negotiation: the representation that an `Accept` header asks for, and the format of a
+//! request body.
 
 use coracle_api::{Reason, Request, Status, StatusDetails};
 
-/// How an answer is written.
+/// The media type of a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Media {
     /// `application/json`. Clients that ask for protobuf get it too, because they follow the
@@ -28,20 +29,18 @@ pub(crate) enum Form {
 pub(crate) enum IncludeObject {
     /// No object.
     None,
-    /// Its metadata.
+    /// Only the metadata.
     Metadata,
-    /// All of it.
+    /// The whole object.
     Object,
 }
 
-/// The representation that was asked for.
+/// The representation that the client asked for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Encoding {
-    /// The media type.
     pub(crate) media: Media,
-    /// The form.
     pub(crate) form: Form,
-    /// For Tables.
+    /// Applies only to Tables.
     pub(crate) include: IncludeObject,
     /// Whether JSON is indented.
     pub(crate) pretty: bool,
@@ -56,7 +55,7 @@ impl Encoding {
         pretty: false,
     };
 
-    /// The content type of an answer in it.
+    /// Returns the `Content-Type` of a response in this encoding.
     pub(crate) fn content_type(self) -> &'static str {
         match self.media {
             Media::Json => "application/json",
@@ -75,7 +74,7 @@ pub(crate) struct Clause<'a> {
 }
 
 impl Clause<'_> {
-    /// A parameter's value; empty where it is absent.
+    /// Returns a parameter's value, or an empty string if it is absent.
     pub(crate) fn param(&self, name: &str) -> &str {
         self.params
             .iter()
@@ -113,13 +112,13 @@ pub(crate) fn clauses(accept: &str) -> Vec<Clause<'_>> {
 pub(crate) enum Shown {
     /// An object of a resource.
     Object,
-    /// Several.
+    /// A list of objects.
     List,
-    /// A value that exists only in the response, such as a review: it has no columns.
+    /// A value that exists only in the response, such as a review. It has no Table columns.
     Plain,
 }
 
-/// Picks the representation of an answer.
+/// Picks the representation of a response.
 pub(crate) fn negotiate(request: &Request, shown: Shown) -> Result<Encoding, Status> {
     let pretty = pretty(request);
     let include = match request.param("includeObject") {
@@ -170,7 +169,8 @@ pub(crate) fn not_acceptable() -> Status {
         .with_details(StatusDetails::default())
 }
 
-/// Whether JSON is indented: by the `pretty` parameter, or because a person seems to look.
+/// Whether to indent JSON. The `pretty` parameter decides; without it, user agents that suggest a
+/// human reader get indentation.
 pub(crate) fn pretty(request: &Request) -> bool {
     if request.param("pretty").is_some() {
         return super::options::flag(request, "pretty");
@@ -184,15 +184,13 @@ pub(crate) fn pretty(request: &Request) -> bool {
 /// The format of a body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum BodyMedia {
-    /// JSON.
     Json,
-    /// YAML.
     Yaml,
     /// Protobuf in Kubernetes' envelope.
     Protobuf,
 }
 
-/// The media type of a body; without a `Content-Type` it is JSON.
+/// Returns the media type of the request body. The default is JSON.
 pub(crate) fn body_media(request: &Request) -> Result<BodyMedia, Status> {
     match media_type(request) {
         "" | "application/json" => Ok(BodyMedia::Json),

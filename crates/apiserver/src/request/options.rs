@@ -10,38 +10,37 @@ use coracle_kinds::validation::field::{
 };
 use serde_json::{Value, json};
 
-/// The longest field manager, in characters.
+/// The maximum length of a field manager's name, in characters.
 const FIELD_MANAGER_MAX: usize = 128;
 
-/// Whether a parameter is on: `1`, `true`, or given without a value, as Go's conversion of query
-/// flags has it.
+/// Whether a boolean query parameter is set. As in Go's conversion of query flags, any value but a
+/// false one counts, including an empty value.
 pub(crate) fn flag(request: &Request, name: &str) -> bool {
     request
         .param(name)
         .is_some_and(|value| !matches!(value, "false" | "0" | "False" | "FALSE" | "f" | "F"))
 }
 
-/// How a `resourceVersion` is meant.
+/// How a `resourceVersion` is interpreted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Match {
     /// At least that revision.
     NotOlderThan,
-    /// That revision.
+    /// Exactly that revision.
     Exact,
 }
 
 /// `metav1.ListOptions`.
 #[derive(Clone, Debug)]
 pub(crate) struct ListOptions {
-    /// The label selector.
     pub(crate) labels: LabelSelector,
-    /// The field selector, every field of which the kind knows.
+    /// The field selector. It uses only fields that the kind supports.
     pub(crate) fields: FieldSelector,
     /// `limit`; zero means no limit.
     pub(crate) limit: usize,
-    /// `continue`, as it came.
+    /// The `continue` token, as received.
     pub(crate) continue_token: String,
-    /// `resourceVersion`; `None` where it is absent.
+    /// `resourceVersion`; `None` if it is absent.
     pub(crate) revision: Option<Revision>,
     /// `resourceVersionMatch`.
     pub(crate) revision_match: Option<Match>,
@@ -54,7 +53,7 @@ pub(crate) struct ListOptions {
 }
 
 impl ListOptions {
-    /// Reads and checks the options of a LIST (or a deletecollection), or of a watch.
+    /// Parses and validates the options of a list, deletecollection or watch.
     pub(crate) fn parse(
         request: &Request,
         resource: &Resource,
@@ -88,7 +87,7 @@ impl ListOptions {
             if resource.is_view() {
                 requirement.field = stored_field(&requirement.field);
             } else if requirement.field == "spec.host" && strategy.is_selectable("spec.nodeName") {
-                // The old name that the field of pods had.
+                // `spec.host` is the former name of a pod's `spec.nodeName`.
                 requirement.field = "spec.nodeName".into();
             }
             check_field(&requirement.field, resource, strategy)?;
@@ -168,19 +167,19 @@ impl ListOptions {
         Ok(())
     }
 
-    /// Whether the selectors take an object.
+    /// Whether an object matches both selectors.
     pub(crate) fn matches(&self, object: &coracle_api::Object) -> bool {
         self.labels.matches(&object.metadata().labels)
             && self.fields.matches(|field| field_of(object, field))
     }
 
-    /// Whether anything is selected at all.
+    /// Whether either selector restricts the result.
     pub(crate) fn selects(&self) -> bool {
         !self.labels.is_everything() || !self.fields.requirements.is_empty()
     }
 }
 
-/// Reads a `resourceVersion` parameter; an empty one is none.
+/// Parses a `resourceVersion` parameter. An empty one yields `None`.
 pub(crate) fn parse_revision(text: &str) -> Result<Option<Revision>, Status> {
     if text.is_empty() {
         return Ok(None);
@@ -193,7 +192,7 @@ pub(crate) fn parse_revision(text: &str) -> Result<Option<Revision>, Status> {
     })
 }
 
-/// The stored name of a field that `events.k8s.io` names otherwise.
+/// Maps a field name of `events.k8s.io` to its stored name.
 fn stored_field(field: &str) -> String {
     match field.strip_prefix("regarding.") {
         Some(rest) => format!("involvedObject.{rest}"),
@@ -243,8 +242,8 @@ pub(crate) struct WriteOptions {
 }
 
 impl WriteOptions {
-    /// Reads and checks; `kind` is `CreateOptions`, `UpdateOptions` or `PatchOptions`, `apply`
-    /// whether it is a server-side apply.
+    /// Parses and validates the options. `kind` is `CreateOptions`, `UpdateOptions` or
+    /// `PatchOptions`, and `apply` is set for a server-side apply.
     pub(crate) fn parse(request: &Request, kind: &str, apply: bool) -> Result<Self, Status> {
         let mut causes = dry_run_causes(&dry_run_values(request));
         let manager = request.param("fieldManager").unwrap_or_default();
@@ -298,7 +297,8 @@ impl WriteOptions {
     }
 }
 
-/// The part of the user agent before `/`; `unknown` without one.
+/// Returns the part of the user agent before `/`, falling back to the user's name and then to
+/// `unknown`.
 fn default_manager(request: &Request) -> String {
     let agent = request.user_agent.as_deref().unwrap_or_default();
     let name: String = agent
@@ -311,7 +311,7 @@ fn default_manager(request: &Request) -> String {
     if !name.is_empty() {
         return name.chars().take(FIELD_MANAGER_MAX).collect();
     }
-    // A request made in the process has no user agent: its user is the manager.
+    // An in-process request has no user agent, so its user is the manager.
     let user = request.user.name.rsplit(':').next().unwrap_or_default();
     if user.is_empty() {
         "unknown".into()
@@ -353,7 +353,8 @@ pub(crate) struct DeleteOptions {
     pub(crate) grace_period: Option<i64>,
     /// `propagationPolicy`, or the equivalent of `orphanDependents`.
     pub(crate) propagation: Option<Propagation>,
-    /// `orphanDependents` was given as false: a deletion that takes time answers 202.
+    /// Whether `orphanDependents` was explicitly false. If so, a deletion that is not immediate
+    /// returns 202.
     pub(crate) orphan_false: bool,
     /// `preconditions.uid`.
     pub(crate) uid: Option<String>,
@@ -372,7 +373,7 @@ impl DeleteOptions {
         Self::from_value(request, &value)
     }
 
-    /// Reads the options out of a value; `dryRun` of the query counts too.
+    /// Reads the options from a value. A `dryRun` in the query also counts.
     pub(crate) fn from_value(request: &Request, value: &Value) -> Result<Self, Status> {
         let mut dry_run = dry_run_values(request);
         dry_run.extend(strings(value, "dryRun"));
@@ -415,7 +416,7 @@ impl DeleteOptions {
     }
 }
 
-/// The fields that every kind can be selected by, and the kind's own, of one object.
+/// Returns the value of a selectable field: one that every kind has, or one of the kind's own.
 fn field_of<'a>(object: &'a coracle_api::Object, field: &str) -> &'a str {
     match field {
         "metadata.name" => &object.key().name,

@@ -2,7 +2,7 @@
 //!
 //! Source: `RequestInfo` of `k8s.io/apiserver`.
 
-/// Subresources of a Namespace: they stand where a namespaced resource would.
+/// The subresources of a Namespace. In a path, they take the position of a namespaced resource.
 const NAMESPACE_SUBRESOURCES: [&str; 2] = ["status", "finalize"];
 
 /// The target of a path.
@@ -19,24 +19,21 @@ pub(crate) enum Target {
 pub(crate) struct ResourcePath {
     /// The group, empty for the core group.
     pub(crate) group: String,
-    /// The version.
     pub(crate) version: String,
     /// The namespace of a namespaced resource.
     pub(crate) namespace: String,
-    /// The plural.
+    /// The plural name of the resource.
     pub(crate) resource: String,
-    /// The object's name.
     pub(crate) name: String,
-    /// The subresource.
     pub(crate) subresource: String,
     /// The path after the subresource, with its leading slash (for `proxy`).
     pub(crate) rest: String,
-    /// Whether it is a path of the old `/watch/` form.
+    /// Whether the path has the deprecated `/watch/` form.
     pub(crate) watch: bool,
 }
 
 impl ResourcePath {
-    /// The namespace that authorization looks at: a Namespace counts as inside itself.
+    /// Returns the namespace used for authorization. A Namespace counts as being inside itself.
     pub(crate) fn scope(&self) -> &str {
         if self.resource == "namespaces" && self.group.is_empty() {
             &self.name
@@ -46,7 +43,7 @@ impl ResourcePath {
     }
 }
 
-/// Reads a path, percent-decoded, without its query.
+/// Parses a percent-decoded path without its query.
 pub(crate) fn parse(path: &str) -> Target {
     let parts: Vec<&str> = path.split('/').filter(|part| !part.is_empty()).collect();
     let (group, version, mut rest) = match parts.as_slice() {
@@ -79,6 +76,7 @@ pub(crate) fn parse(path: &str) -> Target {
     if let Some(subresource) = behind.get(1) {
         (*subresource).clone_into(&mut found.subresource);
     }
+    // Splitting dropped any trailing slash, but a proxied path must keep it.
     if behind.len() > 2 {
         found.rest = format!("/{}", behind[2..].join("/"));
         if path.ends_with('/') {

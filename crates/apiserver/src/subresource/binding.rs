@@ -1,4 +1,4 @@
-//! `pods/binding`: the scheduler's write, which gives a pod its node.
+//! `pods/binding`: the write by which the scheduler assigns a pod to a node.
 
 use std::sync::Arc;
 
@@ -16,10 +16,10 @@ use crate::request::options::WriteOptions;
 use crate::step::Step;
 use crate::verb::create::check_namespace;
 
-/// How conflicts of a binding name it.
+/// The resource name used in conflict errors for bindings.
 const BINDINGS: GroupResource = GroupResource::builtin("", "pods/binding");
 
-/// Binds the pod that the path, or the body, names to the node of the body.
+/// Binds the pod named in the path or body to the node named in the body.
 pub(crate) fn bind(context: &mut Context<'_>) -> Result<Step, Status> {
     let options = WriteOptions::parse(context.request, "CreateOptions", false)?;
     let mut binding = decode::of_kind(context, "", "v1", "Binding", options.validation)?;
@@ -32,7 +32,7 @@ pub(crate) fn bind(context: &mut Context<'_>) -> Result<Step, Status> {
         .view
         .object(&pod_key)
         .ok_or_else(|| Status::not_found(&PODS, &name))?;
-    // The binding decodes only the fields that it reads or changes.
+    // Decode only the fields that the binding reads or changes.
     let mut pod = old.outline();
     let mut metadata = pod.child("metadata");
     let mut spec = pod.child("spec");
@@ -63,6 +63,7 @@ pub(crate) fn bind(context: &mut Context<'_>) -> Result<Step, Status> {
     pod.set_text("metadata", metadata);
     pod.set_text("spec", spec);
     pod.set("status", &status);
+    // The pod was never fully decoded, so its indexed attributes are updated by hand.
     let mut attributes = old.attributes().clone();
     attributes.insert("spec.nodeName".into(), node);
     attributes
@@ -77,8 +78,8 @@ pub(crate) fn bind(context: &mut Context<'_>) -> Result<Step, Status> {
     )))
 }
 
-/// Gives the pod's name: the path's, or the binding's own when it was posted to the collection
-/// `bindings`.
+/// Validates the binding and returns the pod's name. It comes from the path, or from the binding
+/// itself if that was posted to the `bindings` collection.
 fn check(context: &Context<'_>, binding: &Value) -> Result<String, Status> {
     let stated = binding["metadata"]["name"].as_str().unwrap_or_default();
     let name = if context.path.name.is_empty() {
@@ -92,7 +93,7 @@ fn check(context: &Context<'_>, binding: &Value) -> Result<String, Status> {
         ));
     }
     let causes = rules_of(&GroupResource::builtin("", "bindings")).validate(binding, None, "");
-    // Kubernetes answers with the bare texts here.
+    // Kubernetes responds with a 500 and the bare messages here.
     if causes.is_empty() {
         Ok(name.to_owned())
     } else {
@@ -149,8 +150,8 @@ fn check_pod(pod: &Arc<Object>, spec: &Outline<'_>, binding: &Value) -> Result<(
     Ok(())
 }
 
-/// The preconditions that keep the pod's claims until the binding. Only a bound pod protects a
-/// claim from its deletion.
+/// Returns preconditions that the pod's claims do not change before the binding is applied. Only a
+/// bound pod protects a claim from deletion.
 fn check_claims(view: &View, pod: &Object) -> Result<Vec<Precondition>, Status> {
     let unchanged = |key: ObjectKey| match view.object(&key) {
         Some(claim) if claim.is_terminating() => {
@@ -164,7 +165,7 @@ fn check_claims(view: &View, pod: &Object) -> Result<Vec<Precondition>, Status> 
     storage::claims_of(pod).map(unchanged).collect()
 }
 
-/// The pod gets the annotations and labels of its binding.
+/// Copies the binding's annotations and labels to the pod.
 fn copy_metadata(binding: &Value, metadata: &mut Outline<'_>) -> Result<(), Status> {
     for field in ["annotations", "labels"] {
         let Some(added) = binding["metadata"][field]
@@ -183,7 +184,7 @@ fn copy_metadata(binding: &Value, metadata: &mut Outline<'_>) -> Result<(), Stat
     Ok(())
 }
 
-/// The condition `PodScheduled` becomes true; the others stay as they are.
+/// Sets the `PodScheduled` condition to true and leaves the other conditions unchanged.
 fn set_scheduled(status: &mut Value, generation: &Value, now: &str) {
     let condition = json!({
         "type": "PodScheduled",

@@ -1,4 +1,4 @@
-//! `pods/eviction`: a deletion that a disruption budget may refuse.
+//! `pods/eviction`: a deletion that a disruption budget may reject.
 
 mod budget;
 
@@ -17,7 +17,7 @@ use crate::step::Step;
 use crate::verb::delete::{self, Plan};
 use crate::verb::get::existing;
 
-/// Deletes the pod that the path names, with the options that the body gives.
+/// Evicts the pod named in the path, with the delete options from the body.
 pub(super) fn evict(context: &mut Context<'_>) -> Result<Step, Status> {
     let write = WriteOptions::parse(context.request, "CreateOptions", false)?;
     let mut eviction = decode::of_kind(context, "policy", "v1", "Eviction", write.validation)?;
@@ -37,6 +37,7 @@ pub(super) fn evict(context: &mut Context<'_>) -> Result<Step, Status> {
     let pod = existing(context)?;
     let spent = budget::spend(context.view, pod)?;
     Ok(match delete::plan(context, pod, &options)? {
+        // Nothing is written, so the budget is not spent either.
         Plan::Answer(_) => Step::Respond(Status::success(201).into()),
         Plan::Write(mut proposal) => {
             proposal
@@ -50,7 +51,7 @@ pub(super) fn evict(context: &mut Context<'_>) -> Result<Step, Status> {
     })
 }
 
-/// Adds the condition by which a Job's pod failure policy tells an eviction from a failure.
+/// Adds the condition that lets a Job's pod failure policy distinguish an eviction from a failure.
 pub(crate) fn mark_disrupted(pod: &mut Value, now: Now) {
     let mut conditions = items(&pod["status"], "conditions").to_vec();
     conditions.retain(|condition| condition["type"] != "DisruptionTarget");

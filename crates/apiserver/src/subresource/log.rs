@@ -1,4 +1,4 @@
-//! `pods/log`: which container's log, and which part of it.
+//! `pods/log`: selects a container's log and the part of it to return.
 
 use std::fmt::Write as _;
 
@@ -14,7 +14,7 @@ use crate::tunnel::{LogOptions, TunnelSpec};
 use crate::verb::create::value_of;
 use crate::verb::get::existing;
 
-/// Checks the request, and leads to the node that has the log.
+/// Validates the request and returns a tunnel to the node that holds the log.
 pub(super) fn log(context: &mut Context<'_>) -> Result<Step, Status> {
     let options = parse(context.request)?;
     let object = existing(context)?;
@@ -22,7 +22,7 @@ pub(super) fn log(context: &mut Context<'_>) -> Result<Step, Status> {
     let container = container(&pod, context.request.param("container").unwrap_or_default())?;
     let node = pod["spec"]["nodeName"].as_str().unwrap_or_default();
     if node.is_empty() {
-        // No node has a log yet.
+        // The pod is not scheduled yet, so there is no log.
         return Ok(Step::Respond(Response {
             status: 204,
             ..Response::default()
@@ -112,7 +112,7 @@ fn parse(request: &Request) -> Result<LogOptions, Status> {
     })
 }
 
-/// The container that is meant: the one that is named, or the only one.
+/// Returns the container that the request names, or the pod's only container if it names none.
 pub(super) fn container(pod: &Value, asked: &str) -> Result<String, Status> {
     let name = pod["metadata"]["name"].as_str().unwrap_or_default();
     let names = |list: &str| -> Vec<String> {
@@ -152,7 +152,8 @@ pub(super) fn container(pod: &Value, asked: &str) -> Result<String, Status> {
     )))
 }
 
-/// A container that never ran has no log, and one that never restarted has no previous one.
+/// Checks that the requested log exists. A container that never ran has no log, and one that never
+/// restarted has no previous log.
 fn check_state(pod: &Value, container: &str, options: &LogOptions) -> Result<(), Status> {
     let name = pod["metadata"]["name"].as_str().unwrap_or_default();
     let lists = [
@@ -181,6 +182,7 @@ fn check_state(pod: &Value, container: &str, options: &LogOptions) -> Result<(),
         };
     }
     let state = &status["state"];
+    // A waiting container that has run before, as in a crash loop, still has a log to show.
     let Some(reason) = state["waiting"]["reason"]
         .as_str()
         .filter(|_| !ended_before)
@@ -200,7 +202,7 @@ fn check_state(pod: &Value, container: &str, options: &LogOptions) -> Result<(),
     )))
 }
 
-/// The namespace, the name and the uid by which a node knows a pod.
+/// Returns the namespace, name and uid that identify a pod to its node.
 pub(super) fn identity(pod: &Object) -> (String, String, Uid) {
     let uid = pod.metadata().uid.clone().unwrap_or_else(|| Uid::from(""));
     (

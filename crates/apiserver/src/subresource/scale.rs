@@ -1,4 +1,4 @@
-//! `/scale`: `autoscaling/v1` Scale as another face of an object with `spec.replicas`.
+//! `/scale`: an `autoscaling/v1` Scale view of an object with `spec.replicas`.
 
 use std::sync::Arc;
 
@@ -23,7 +23,6 @@ use crate::verb::get::current;
 use crate::verb::{apply, patch, update as whole};
 use crate::{admission, managed_fields};
 
-/// GET.
 pub(super) fn get(context: &mut Context<'_>) -> Result<Step, Status> {
     let value = current(context)?.value(None);
     if let Some(paths) = paths_of(context.custom) {
@@ -36,7 +35,6 @@ pub(super) fn get(context: &mut Context<'_>) -> Result<Step, Status> {
     ))
 }
 
-/// PUT.
 pub(super) fn update(context: &mut Context<'_>) -> Result<Step, Status> {
     let options = WriteOptions::parse(context.request, "UpdateOptions", false)?;
     let old = &current(context)?;
@@ -44,7 +42,6 @@ pub(super) fn update(context: &mut Context<'_>) -> Result<Step, Status> {
     store(context, old, scale, None, &options)
 }
 
-/// PATCH.
 pub(super) fn patch(context: &mut Context<'_>) -> Result<Step, Status> {
     let kind = patch::kind_for(context)?;
     let options = WriteOptions::parse(context.request, "PatchOptions", kind == patch::Kind::Apply)?;
@@ -64,8 +61,8 @@ pub(super) fn patch(context: &mut Context<'_>) -> Result<Step, Status> {
     store(context, old, scale, applied.as_ref(), &options)
 }
 
-/// Applies the replicas of a Scale to the object, whose managers own that field. Returns the new
-/// Scale and the new object.
+/// Applies a Scale's replicas to the object itself, because the object's managed fields track that
+/// field. Returns the new Scale and the new object.
 fn apply(
     context: &mut Context<'_>,
     old: &Arc<Object>,
@@ -100,7 +97,8 @@ fn set_replicas(custom: Option<&Custom>, object: &mut Value, replicas: i64) -> R
     Ok(())
 }
 
-/// `applied` is the object after a server-side apply. Only its managed fields count.
+/// Validates a Scale and proposes its replicas for the object. `applied` is the object after a
+/// server-side apply; only its managed fields are used.
 fn store(
     context: &mut Context<'_>,
     old: &Arc<Object>,
@@ -110,7 +108,7 @@ fn store(
 ) -> Result<Step, Status> {
     let name = context.path.name.clone();
     let mut value = value_of(context, old);
-    // A patched Scale comes with the kind of its resource.
+    // A patched Scale arrives with the kind of its parent resource.
     set_kind(&Gvk::builtin("autoscaling", "v1", "Scale"), &mut scale);
     let before = scale_of(&value, context.custom);
     admission::mutate(context, &mut scale, Some(&before))?;
@@ -129,6 +127,7 @@ fn store(
         &mut value,
         scale["spec"]["replicas"].as_i64().unwrap_or(0),
     )?;
+    // The Scale's `resourceVersion` and `uid` become preconditions on the object.
     let metadata = metadata_of(&mut value);
     for field in ["resourceVersion", "uid"] {
         if let Some(stated) = scale["metadata"]

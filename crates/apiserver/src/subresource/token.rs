@@ -1,7 +1,7 @@
-//! `serviceaccounts/token`: a token of the account, for the time and the audiences that are asked
-//! for.
+//! `serviceaccounts/token`: issues a token for the account with the requested lifetime and
+//! audiences.
 //!
-//! The rules are the TokenRequest API's
+//! The rules follow the TokenRequest API
 //! (<https://kubernetes.io/docs/reference/kubernetes-api/authentication-resources/token-request-v1/>).
 
 use std::sync::Arc;
@@ -28,15 +28,15 @@ use crate::verb::get::existing;
 
 const GROUP: &str = "authentication.k8s.io";
 const KIND: &str = "TokenRequest";
-/// The default lifetime of a token and its bounds, in seconds.
+/// The default lifetime of a token and its limits, in seconds.
 const SECONDS_DEFAULT: i64 = 3600;
 const SECONDS_MIN: i64 = 600;
 const SECONDS_MAX: i64 = 1 << 32;
-/// The lifetime that kubelets request, and its extension. A client that never rereads its token
-/// keeps working for a year.
+/// The lifetime that kubelets request, and the lifetime that it is extended to. A client that never
+/// reloads its token keeps working for a year.
 const SECONDS_EXTENDED: (i64, i64) = (3607, 365 * 24 * 60 * 60);
 
-/// Answers with the request and, in its status, a signed token.
+/// Responds with the TokenRequest, whose status holds a signed token.
 pub(super) fn create(context: &mut Context<'_>) -> Result<Step, Status> {
     let options = WriteOptions::parse(context.request, "CreateOptions", false)?;
     let mut request = decode::of_kind(context, GROUP, "v1", KIND, options.validation)?;
@@ -83,6 +83,8 @@ pub(super) fn create(context: &mut Context<'_>) -> Result<Step, Status> {
         (now, valid, warn_after),
         &context.rng.uuid(),
     );
+    // The status reports the requested lifetime even for an extended token, so that clients still
+    // refresh it on time.
     let ends = now + Duration::from_secs(seconds.unsigned_abs());
     request["status"] = json!({ "token": "", "expirationTimestamp": ends.rfc3339() });
     if options.dry_run {
@@ -154,8 +156,8 @@ fn wrong(seconds: i64) -> Vec<Cause> {
     )]
 }
 
-/// The objects that the token is bound to: the object that is named, and a pod's node for
-/// information.
+/// Returns the objects that the token is bound to: the named object and, for information only, a
+/// pod's node.
 fn bound(
     context: &Context<'_>,
     reference: &Value,

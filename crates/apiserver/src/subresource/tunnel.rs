@@ -1,4 +1,4 @@
-//! Subresources that join the client to byte streams: exec, attach, port-forward and proxy.
+//! Subresources that connect the client to byte streams: exec, attach, port-forward and proxy.
 
 use coracle_api::Status;
 use coracle_api::json::{items, strings, text};
@@ -11,7 +11,7 @@ use crate::verb::create::value_of;
 use crate::verb::get::existing;
 use crate::{admission, error};
 
-/// Many clients name this port without a look at the Node.
+/// The kubelet's default port. Many clients use it without looking at the Node.
 const KUBELET_PORT: &str = "10250";
 
 /// `pods/portforward`.
@@ -86,7 +86,7 @@ pub(super) fn proxy(context: &mut Context<'_>) -> Result<Step, Status> {
     }))
 }
 
-/// `[scheme:]name[:port]`; `None` when it is something else.
+/// Parses `[scheme:]name[:port]`. Returns `None` for anything else.
 fn split_name(given: &str) -> Option<(bool, &str, Option<&str>)> {
     let (https, name, port) = match given.split(':').collect::<Vec<_>>().as_slice() {
         [name] => (false, *name, ""),
@@ -106,7 +106,7 @@ pub(super) fn session(context: &mut Context<'_>) -> Result<Step, Status> {
     let node = node_of(context)?;
     let wants = |name: &str| options[name] == true;
     let tty = wants("tty");
-    // A terminal has one output.
+    // A terminal has a single output stream, so there is no separate stderr.
     let streams = SessionStreams {
         stdin: wants("stdin"),
         stdout: wants("stdout"),
@@ -135,7 +135,7 @@ pub(super) fn session(context: &mut Context<'_>) -> Result<Step, Status> {
     }))
 }
 
-/// The node that the pod of the path runs on.
+/// Returns the node that runs the pod named in the path.
 fn node_of(context: &Context<'_>) -> Result<String, Status> {
     let pod = value_of(context, existing(context)?);
     match pod["spec"]["nodeName"]

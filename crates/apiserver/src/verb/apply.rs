@@ -1,4 +1,4 @@
-//! Server-side apply: the body is everything that a manager wants of an object.
+//! Server-side apply. The body holds a manager's complete intent for an object.
 
 use coracle_api::apply::{ApplyError, ApplyOptions};
 use coracle_api::codec::decode::{Strictness, decode_value};
@@ -51,7 +51,7 @@ pub(crate) fn apply(context: &mut Context<'_>, options: &WriteOptions) -> Result
     }
 }
 
-/// The object that a configuration makes of `before`, with its managed fields.
+/// Applies a configuration to `before` and returns the result, with its managed fields.
 pub(crate) fn applied(
     context: &mut Context<'_>,
     before: Option<&Value>,
@@ -80,6 +80,8 @@ pub(crate) fn applied(
         &apply,
         &mut converter,
     );
+    // Check this first: if a conversion failed or is still pending, the result of the apply is not
+    // valid.
     converter.outcome?;
     applied.map_err(|error| refusal(context.request, error))
 }

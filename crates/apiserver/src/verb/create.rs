@@ -1,4 +1,4 @@
-//! POST of a collection, and every other way in which an object comes into being (PUT, apply).
+//! Object creation, by a POST to a collection or by a PUT or apply of a missing object.
 
 use std::sync::Arc;
 
@@ -16,9 +16,10 @@ use crate::request::options::WriteOptions;
 use crate::step::Step;
 use crate::{admission, error, managed_fields, store_quota};
 
-/// How long a generated name's base may be, so that five characters more still make a label.
+/// The maximum length of a generated name's prefix, so that the name is still a valid label with
+/// its five-character suffix.
 const GENERATE_NAME_BASE_MAX: usize = 58;
-/// How many characters are appended to it.
+/// The length of a generated name's random suffix.
 const GENERATE_NAME_SUFFIX: usize = 5;
 
 /// Creates the object in the body.
@@ -57,8 +58,8 @@ pub(crate) fn check_name(context: &Context<'_>, value: &Value) -> Result<(), Sta
     }))
 }
 
-/// Creates the object of a PUT or an apply that found none. As in Kubernetes, a stated uid is a
-/// precondition, and a stated `resourceVersion` is not.
+/// Creates the object for a PUT or apply that found none. As in Kubernetes, a uid in the body is a
+/// precondition, but a `resourceVersion` is not.
 pub(crate) fn instead_of_update(
     context: &mut Context<'_>,
     mut value: Value,
@@ -85,7 +86,7 @@ pub(crate) fn propose(
     change: managed_fields::Change,
 ) -> Result<Step, Status> {
     crate::bounds::admit(context, &value, None)?;
-    // The check of a whole manifest tries objects before their namespace exists.
+    // Validating a whole manifest dry-runs objects before their namespace exists.
     let assumes_namespace = options.dry_run
         && context
             .request
@@ -96,6 +97,8 @@ pub(crate) fn propose(
     } else {
         check_namespace_is_there(context, &value)?
     };
+    // Read this now, because `fill_metadata` removes the field. It is reported only after
+    // validation.
     let stated_version = states_version(&value);
     let mut generated_name = fill_metadata(context, &mut value);
     change.default(context.strategy, &mut value);
@@ -105,6 +108,7 @@ pub(crate) fn propose(
     managed_fields::track(context, &mut value, None, options, change)?;
     if admission::mutates(context, Operation::Create) {
         generated_name = mutate(context, &mut value, generated_name)?;
+        // A mutation may have grown the object past its limits.
         crate::bounds::admit(context, &value, None)?;
     }
     let strategy = context.strategy;
@@ -134,9 +138,13 @@ pub(crate) fn propose(
         ));
     }
     let key = context.key_of(&name);
+    // A collision of a generated name is left to the store, whose rejection triggers a retry with a
+    // new name.
     if context.view.object(&key).is_some() && !generated_name {
         return Err(Status::already_exists(&context.resource.published(), &name));
     }
+    // The store checks the namespace and the CRD again, since either may start terminating before
+    // this write is applied.
     let mut deferred_ops: Vec<DeferredOp> = namespace_key
         .map(DeferredOp::NotTerminating)
         .into_iter()
@@ -171,11 +179,11 @@ pub(crate) fn propose(
     })))
 }
 
-/// A client's pod can reach a new namespace before the controller has made the ServiceAccount
-/// `default`. Kubernetes waits then, too.
+/// Whether a pod must wait for the `default` ServiceAccount. A client's pod can arrive in a new
+/// namespace before the controller has created that account. Kubernetes waits in this case too.
 ///
-/// Controllers do not wait: they retry, and their waiting requests could delay the one that makes
-/// the account.
+/// Controllers do not wait, because they retry anyway, and their waiting requests could delay the
+/// one that creates the account.
 fn waits_for_account(context: &Context<'_>, value: &Value) -> bool {
     context.resource.group_resource == coracle_api::resources::PODS
         && context.options.components.service_account_admission
@@ -184,8 +192,8 @@ fn waits_for_account(context: &Context<'_>, value: &Value) -> bool {
         && coracle_kinds::builtin::lacks_default_account(context.view, value)
 }
 
-/// Runs mutating admission, which sees the object before the server names and stamps it. Returns
-/// whether the name is generated.
+/// Runs mutating admission, which must see the object without its generated name and server-set
+/// metadata. Returns whether the name is generated.
 fn mutate(
     context: &mut Context<'_>,
     value: &mut Value,
@@ -198,6 +206,7 @@ fn mutate(
         metadata_of(value).remove(field);
     }
     admission::mutate(context, value, None)?;
+    // A mutation must not move the object away from the namespace or name that was authorized.
     check_namespace(context, value)?;
     if !context.path.name.is_empty() {
         check_name(context, value)?;
@@ -207,7 +216,8 @@ fn mutate(
     Ok(generated_name)
 }
 
-/// The object that a transaction would store: with the addresses and ports that it would be given.
+/// Returns the object that a transaction would store, including the addresses and ports that it
+/// would be allocated.
 pub(crate) fn tried(
     context: &Context<'_>,
     key: &ObjectKey,
@@ -224,7 +234,7 @@ pub(crate) fn tried(
         .ok_or_else(|| Status::internal("the write left no object"))
 }
 
-/// Whether an object states the `resourceVersion` that it is of; `0` stands for none.
+/// Whether an object specifies a `resourceVersion`. `0` counts as unspecified.
 pub(crate) fn states_version(value: &Value) -> bool {
     value["metadata"]["resourceVersion"]
         .as_str()
@@ -236,7 +246,8 @@ pub(crate) fn value_of(context: &Context<'_>, object: &Arc<Object>) -> Value {
     object.value(Some(&context.resource.gvk))
 }
 
-/// `NamespaceLifecycle`: the namespace is there and not terminating. Gives its key.
+/// Checks that the namespace exists and is not terminating, like Kubernetes' `NamespaceLifecycle`
+/// plugin. Returns its key.
 fn check_namespace_is_there(
     context: &Context<'_>,
     value: &Value,
@@ -260,8 +271,8 @@ fn check_namespace_is_there(
     Ok(Some(key))
 }
 
-/// Sets the server-owned fields, and a name where one is to be generated. Gives whether it made the
-/// name up.
+/// Sets the server-owned metadata and generates a name if needed. Returns whether the name was
+/// generated.
 fn fill_metadata(context: &mut Context<'_>, value: &mut Value) -> bool {
     let now = context.now.wall.rfc3339();
     let uid = context.rng.uuid();
@@ -304,7 +315,7 @@ fn fill_metadata(context: &mut Context<'_>, value: &mut Value) -> bool {
     true
 }
 
-/// The metadata of an object, made where it is missing.
+/// Returns an object's metadata, creating it if it is missing.
 pub(crate) fn metadata_of(value: &mut Value) -> &mut Map<String, Value> {
     if !value["metadata"].is_object() {
         value["metadata"] = Value::Object(Map::new());

@@ -1,4 +1,4 @@
-//! DELETE of one object: preconditions, grace, finalizers, and the response.
+//! DELETE of one object: preconditions, grace periods, finalizers and the response.
 //!
 //! Source of the algorithm: `BeforeDelete` and `updateForGracefulDeletionAndFinalizers` of
 //! `k8s.io/apiserver`.
@@ -59,7 +59,7 @@ pub(crate) fn plan(
     let before = value_of(context, object);
     let strategy = context.strategy;
     strategy.validate_delete(&mut context.for_strategy(), &before)?;
-    // An eviction was admitted as the creation of an Eviction.
+    // An eviction has already been admitted, as the creation of an Eviction.
     if context.path.subresource.is_empty() {
         admission::delete(context, &before, options)?;
     }
@@ -82,6 +82,7 @@ pub(crate) fn plan(
         crate::subresource::eviction::mark_disrupted(&mut value, context.now);
     }
     let held = finalizers::for_collection(&mut value, options, orphans);
+    // An object without a grace period still needs a deletion timestamp while finalizers hold it.
     if held && grace == Grace::None {
         grace::mark(context.now, &mut value, 0);
     }
@@ -126,7 +127,7 @@ fn gone(context: &Context<'_>, object: &Arc<Object>, value: &Value) -> Response 
     }
 }
 
-/// `Status` with success, naming the deleted object.
+/// Returns a success `Status` that names the deleted object.
 fn success(context: &Context<'_>, object: &Arc<Object>) -> Response {
     let GroupResource { group, resource } = context.resource.published();
     let details = StatusDetails {
@@ -149,7 +150,7 @@ fn check_preconditions(
     object: &Object,
     options: &DeleteOptions,
 ) -> Result<(), Status> {
-    // These messages name the kind where others name the plural.
+    // These messages name the kind, whereas others name the plural.
     let kind = GroupResource {
         group: context.resource.gvk.group_version.group.clone(),
         resource: context.resource.gvk.kind.clone(),

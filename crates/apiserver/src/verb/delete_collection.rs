@@ -1,4 +1,4 @@
-//! DELETE of a collection: one bounded transaction an object.
+//! DELETE of a collection, with one small transaction per object.
 
 use coracle_api::{ObjectKey, Status};
 
@@ -12,7 +12,7 @@ use crate::step::Step;
 use crate::verb::delete::{self, Plan};
 use crate::verb::list;
 
-/// Lists the objects to delete; the answer is the list as it was before.
+/// Lists the objects to delete. The response is that list, as it was before the deletion.
 pub(crate) fn delete_collection(context: &mut Context<'_>) -> Result<Step, Status> {
     let deletion = decode::delete_options(context)?;
     let options = ListOptions::parse(context.request, context.resource, context.strategy, false)?;
@@ -21,6 +21,7 @@ pub(crate) fn delete_collection(context: &mut Context<'_>) -> Result<Step, Statu
         Err(response) => return Ok(Step::Respond(response)),
     };
     let answer = context.presenter().list(&page.meta, &page.objects);
+    // A dry run still has to visit each object if admission might reject its deletion.
     if deletion.dry_run && !admission::may_see(context, Operation::Delete) {
         return Ok(Step::Respond(answer));
     }
@@ -32,7 +33,8 @@ pub(crate) fn delete_collection(context: &mut Context<'_>) -> Result<Step, Statu
     Ok(Step::DeleteAll(keys, answer))
 }
 
-/// The deletion of one of them; `None` when it is gone or going already.
+/// Proposes the deletion of one object. Returns `None` if no write is needed, as when it is already
+/// deleted or terminating.
 pub(crate) fn delete_one(
     context: &mut Context<'_>,
     key: &ObjectKey,

@@ -9,7 +9,7 @@ use crate::request::options::parse_revision;
 use crate::step::Step;
 use crate::{derived, error};
 
-/// Answers with the object; a `resourceVersion` asks for a state at least that late.
+/// Responds with the object. A `resourceVersion` asks for a state that is at least that recent.
 pub(crate) fn get(context: &mut Context<'_>) -> Result<Step, Status> {
     let revision = parse_revision(context.request.param("resourceVersion").unwrap_or_default())?;
     if let Some(step) = at_least(context, revision.unwrap_or_default())? {
@@ -21,18 +21,19 @@ pub(crate) fn get(context: &mut Context<'_>) -> Result<Step, Status> {
             .into_iter()
             .find(|entry| *entry.key() == context.key())
     });
+    // A stored object takes precedence over a derived one.
     let object = current(context).or_else(|status| synthetic.ok_or(status))?;
     Ok(Step::Respond(context.presenter().object(200, &object)))
 }
 
-/// The object that the path names, in the version of the request, or 404.
+/// Returns the object named in the path, in the version of the request, or 404.
 pub(crate) fn current(context: &mut Context<'_>) -> Result<Arc<Object>, Status> {
     let mut object = Arc::clone(existing(context)?);
     context.present(std::slice::from_mut(&mut object))?;
     Ok(object)
 }
 
-/// The object that the path names, as it is stored, or 404.
+/// Returns the object named in the path, as it is stored, or 404.
 pub(crate) fn existing<'a>(context: &Context<'a>) -> Result<&'a Arc<Object>, Status> {
     let key = context.key();
     context
@@ -41,7 +42,8 @@ pub(crate) fn existing<'a>(context: &Context<'a>) -> Result<&'a Arc<Object>, Sta
         .ok_or_else(|| Status::not_found(&context.resource.published(), &key.name))
 }
 
-/// Waits for a state at least this late; 504 when that was tried.
+/// Returns a step that waits for `revision` if the view is older. Fails with 504 if the request has
+/// already waited.
 pub(crate) fn at_least(context: &Context<'_>, revision: Revision) -> Result<Option<Step>, Status> {
     if revision <= context.view.revision() {
         Ok(None)

@@ -1,4 +1,4 @@
-//! GET of a collection: selection, pages, and the revisions they are read at.
+//! GET of a collection: selectors, pagination, and the revision to read at.
 
 mod token;
 
@@ -15,7 +15,7 @@ use crate::request::options::{ListOptions, Match};
 use crate::step::Step;
 use crate::verb::get::at_least;
 
-/// Answers with a page of the collection.
+/// Responds with a page of the collection.
 pub(crate) fn list(context: &mut Context<'_>) -> Result<Step, Status> {
     let options = ListOptions::parse(context.request, context.resource, context.strategy, false)?;
     if let Some(revision) = options.revision
@@ -30,17 +30,16 @@ pub(crate) fn list(context: &mut Context<'_>) -> Result<Step, Status> {
     Ok(Step::List(page.meta, page.objects))
 }
 
-/// One page.
+/// One page of a list.
 #[derive(Debug)]
 pub(crate) struct Page {
-    /// Its metadata.
     pub(crate) meta: ListMeta,
-    /// Its objects, in key order.
+    /// The objects, in key order.
     pub(crate) objects: Vec<Arc<Object>>,
 }
 
-/// Reads a page. An error is a whole response, because the one about an expired token carries a new
-/// token.
+/// Reads a page. The error is a full response rather than a `Status`, because the error for an
+/// expired token carries a new token.
 pub(crate) fn read(context: &mut Context<'_>, options: &ListOptions) -> Result<Page, Response> {
     let namespace = Some(context.path.namespace.as_str()).filter(|namespace| !namespace.is_empty());
     let token = Token::decode(&options.continue_token, namespace)?;
@@ -79,6 +78,7 @@ pub(crate) fn read(context: &mut Context<'_>, options: &ListOptions) -> Result<P
         context.present(&mut presented)?;
         found = Box::new(presented.iter());
     }
+    // Derived objects are merged in key order, because a continue token relies on that order.
     if !synthetic.is_empty() {
         let behind =
             |key: &ObjectKey| after.is_none_or(|after| (&*key.namespace, &*key.name) > after);
@@ -92,6 +92,8 @@ pub(crate) fn read(context: &mut Context<'_>, options: &ListOptions) -> Result<P
         if !options.matches(object) {
             continue;
         }
+        // The limit is checked only once another match is found, so that the last page has no
+        // continue token.
         if objects.len() == limit {
             more = true;
             break;
@@ -107,6 +109,8 @@ pub(crate) fn read(context: &mut Context<'_>, options: &ListOptions) -> Result<P
         let last_namespace = &*last.key().namespace;
         let last_name = &*last.key().name;
         meta.continue_token = Token::encode(view.revision(), namespace, last_namespace, last_name);
+        // As in Kubernetes, there is no count when a selector is used: it would mean filtering all
+        // the remaining objects.
         if !options.selects() {
             let resource = &context.resource.group_resource;
             let last = (last_namespace, last_name);
@@ -119,7 +123,7 @@ pub(crate) fn read(context: &mut Context<'_>, options: &ListOptions) -> Result<P
     Ok(Page { meta, objects })
 }
 
-/// The earlier state that is asked for; `None` for the current one.
+/// Returns the earlier view that the request asks for, or `None` for the current one.
 fn view_of(
     context: &Context<'_>,
     options: &ListOptions,
@@ -134,7 +138,7 @@ fn view_of(
         return Ok(None);
     };
     if revision > context.view.revision() {
-        // Only a made-up token gets here.
+        // Only a forged token gets here.
         return Err(error::too_large(revision.0, context.view.revision().0).into());
     }
     match context.view.at(revision) {
@@ -144,7 +148,8 @@ fn view_of(
     }
 }
 
-/// A page at a stated revision is at exactly that one, as before `resourceVersionMatch` existed.
+/// Whether to read at exactly the given revision. A paginated request does so by default, as it did
+/// before `resourceVersionMatch` existed.
 fn exact(options: &ListOptions) -> bool {
     let stated = options
         .revision
@@ -154,7 +159,8 @@ fn exact(options: &ListOptions) -> bool {
             || (options.revision_match.is_none() && options.limit > 0))
 }
 
-/// The objects that may match, in key order: one by its name, those of an indexed field, or all.
+/// Returns the objects that may match, in key order. It looks them up by name or by an indexed
+/// field if it can, and otherwise lists all of them.
 fn candidates<'a>(
     context: &Context<'_>,
     options: &ListOptions,

@@ -1,5 +1,5 @@
-//! PATCH: JSON patch, merge patch and strategic merge patch; server-side apply has a module of its
-//! own.
+//! PATCH with a JSON patch, merge patch or strategic merge patch. Server-side apply has its own
+//! module.
 
 mod pod_status;
 
@@ -35,7 +35,7 @@ pub(crate) enum Kind {
     Apply,
 }
 
-/// The type of a request's patch, or 415.
+/// Returns the type of a request's patch, or 415.
 pub(crate) fn kind_of(request: &Request) -> Result<Kind, Status> {
     Ok(match media_type(request) {
         "application/json-patch+json" => Kind::Json,
@@ -52,8 +52,8 @@ pub(crate) fn kind_of(request: &Request) -> Result<Kind, Status> {
     })
 }
 
-/// The same for the request's resource: a custom one takes no strategic merge patch, on any
-/// subresource.
+/// Like `kind_of`, but also rejects strategic merge patches for a custom resource and all its
+/// subresources.
 pub(crate) fn kind_for(context: &Context<'_>) -> Result<Kind, Status> {
     match kind_of(context.request) {
         Ok(Kind::Strategic) | Err(_) if context.custom.is_some() => Err(decode::unknown_format(
@@ -63,7 +63,7 @@ pub(crate) fn kind_for(context: &Context<'_>) -> Result<Kind, Status> {
     }
 }
 
-/// Changes the object that the path names, or its status.
+/// Patches the object named in the path, or its status.
 pub(crate) fn patch(context: &mut Context<'_>) -> Result<Step, Status> {
     let kind = kind_for(context)?;
     let options = WriteOptions::parse(context.request, "PatchOptions", kind == Kind::Apply)?;
@@ -78,6 +78,7 @@ pub(crate) fn patch(context: &mut Context<'_>) -> Result<Step, Status> {
     context.resource.from_stored(&mut before);
     let type_id = context.resource.type_id;
     let patched = patched(context, kind, &before, type_id)?;
+    // `before` was converted for the patch, but the update compares stored forms.
     if context.resource.is_view() {
         before = value_of(context, old);
     }
@@ -161,7 +162,7 @@ pub(crate) fn decoded(
     }
 }
 
-/// A patch changes neither the name nor the namespace.
+/// Checks that a patch changed neither the name nor the namespace.
 pub(crate) fn check_names(context: &Context<'_>, value: &Value) -> Result<(), Status> {
     check_name(context, value)?;
     let namespace = &context.path.namespace;

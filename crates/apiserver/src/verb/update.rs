@@ -1,4 +1,4 @@
-//! PUT, and every other way in which an object changes (PATCH, apply, subresources).
+//! Object updates, by PUT, PATCH, apply or a subresource.
 
 use std::sync::Arc;
 
@@ -26,7 +26,7 @@ const SERVER_FIELDS: [&str; 4] = [
     "generation",
 ];
 
-/// Replaces the object that the path names, or its `subresource`.
+/// Replaces the object named in the path, or its `subresource`.
 pub(crate) fn update(context: &mut Context<'_>) -> Result<Step, Status> {
     let options = WriteOptions::parse(context.request, "UpdateOptions", false)?;
     let value = decode::object(context, options.validation)?;
@@ -68,7 +68,7 @@ pub(crate) fn propose(
     propose_from(context, value, (old, before), options, change, shape)
 }
 
-/// The same for a caller that has read `old` already, as it is stored.
+/// Like `propose`, for a caller that has already decoded `old` in its stored form.
 pub(crate) fn propose_from(
     context: &mut Context<'_>,
     mut value: Value,
@@ -82,8 +82,9 @@ pub(crate) fn propose_from(
     let strategy = context.strategy;
     change.default(strategy, &mut value);
     managed_fields::track(context, &mut value, Some(&before), options, change)?;
-    // A Scale was admitted as a Scale.
+    // A write to `/scale` has already been admitted as a Scale.
     if shape == Shape::Object && admission::mutate(context, &mut value, Some(&before))? {
+        // A mutation is no more trusted than the client, so the same checks run again.
         check_namespace(context, &value)?;
         check_name(context, &value)?;
         take_over(context, &mut value, &before, old)?;
@@ -95,10 +96,10 @@ pub(crate) fn propose_from(
     let subresource = &context.path.subresource;
     causes.extend(strategy.validate(&value, Some(&before), subresource));
     if !causes.is_empty() && context.custom.is_none() {
-        // An object that was stored under other rules can still be changed, and deleted. A custom
-        // resource ratchets by its schema.
+        // Ignore errors that the stored object already has, so that an object stored under older
+        // rules can still be updated and deleted. Custom resources ratchet by their schema instead.
         let stored = strategy.validate(&before, Some(&before), subresource);
-        // A full list may hide a new cause behind the old ones.
+        // If the list of causes was truncated, the old ones may be hiding a new one.
         if causes.len() < coracle_kinds::validation::field::KEPT_MAX {
             causes.retain(|cause| !stored.contains(cause));
         }
@@ -115,6 +116,7 @@ pub(crate) fn propose_from(
     }
     apply::keep_times_if_unchanged(&before, &mut value);
     let key = old.key().clone();
+    // Removing the last finalizer of a terminating object deletes it.
     if removes(&value) {
         if options.dry_run {
             return Ok(Step::Respond(shown(context, &value, shape)));
@@ -135,8 +137,8 @@ pub(crate) fn propose_from(
         metadata_of(&mut value).insert("resourceVersion".into(), old.revision().to_string().into());
         return Ok(Step::Respond(shown(context, &value, shape)));
     }
-    // An update without a change still migrates a custom object to the current storage version and
-    // schema.
+    // A no-op update must still be written if it migrates a custom object to the current storage
+    // version and schema.
     let is_as_stored = || {
         context
             .view
@@ -154,11 +156,10 @@ pub(crate) fn propose_from(
     )))
 }
 
-/// Checks the stated revision and uid, and restores the fields that a client cannot change. Every
-/// verb's update passes here.
+/// Checks the revision and uid in the body, and restores the fields that a client cannot change.
+/// Every update passes through here.
 ///
-/// A patch or an apply inherits the stored revision, unless it removes the revision or sets it to
-/// `0`.
+/// A patch or apply inherits the stored revision, unless it removes the revision or sets it to `0`.
 fn take_over(
     context: &Context<'_>,
     value: &mut Value,
@@ -230,7 +231,8 @@ fn raise_generation(context: &Context<'_>, value: &mut Value, before: &Value) {
     }
 }
 
-/// An object that is terminating is gone once nothing holds it: no finalizer, no grace.
+/// Whether a terminating object can be removed, because it has no finalizers and no grace period
+/// left.
 ///
 /// A Namespace is also held by its `spec.finalizers`.
 fn removes(value: &Value) -> bool {

@@ -1,4 +1,4 @@
-//! GET of a collection with `watch`: where the stream starts.
+//! GET of a collection with `watch`. This module decides where the stream starts.
 
 use std::time::Duration;
 
@@ -11,10 +11,10 @@ use crate::step::Step;
 use crate::verb::get::at_least;
 use crate::watcher::{Begin, Watcher};
 
-/// A watch without a `timeoutSeconds` ends after this many seconds at least, and at random up to
-/// twice as many.
+/// The minimum duration of a watch without `timeoutSeconds`. The actual timeout is random, up to
+/// twice as long, so that clients do not all reconnect at once.
 const TIMEOUT_MIN_SECONDS: u64 = 1800;
-/// No watch lasts longer than this, regardless of the client's timeout: a day.
+/// The maximum duration of a watch, whatever timeout the client requests: one day.
 const TIMEOUT_MAX_SECONDS: u64 = 86_400;
 
 /// Starts the stream.

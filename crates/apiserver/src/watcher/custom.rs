@@ -17,13 +17,13 @@ use crate::extension::webhook::{Calls, WebhookCall, WebhookOutcome};
 pub(super) struct Converter {
     pub(super) custom: Custom,
     pub(super) calls: Calls,
-    /// The changes that wait for the webhook, and the position of the watch behind them.
+    /// The changes that are waiting for the webhook, and the position of the watch after them.
     pub(super) waiting: Option<(Vec<Change>, Revision)>,
 }
 
 impl Watcher {
-    /// The calls of a conversion webhook that the next events wait for. The driver asks after each
-    /// poll.
+    /// Returns the conversion webhook calls that the next events are waiting for. The driver checks
+    /// this after each poll.
     pub fn calls(&self) -> Vec<WebhookCall> {
         self.converter
             .as_ref()
@@ -31,15 +31,15 @@ impl Watcher {
             .unwrap_or_default()
     }
 
-    /// Takes the outcomes of [`Self::calls`], in their order. The driver polls again after this.
+    /// Records the outcomes of [`Self::calls`], in the same order. The driver then polls again.
     pub fn answered(&mut self, outcomes: Vec<WebhookOutcome>) {
         if let Some(converter) = &mut self.converter {
             converter.calls.answered(outcomes);
         }
     }
 
-    /// Sends one batch of changes. The watch ends once its definition has changed, and the client
-    /// resumes under the new one.
+    /// Sends one batch of changes. The watch ends once its CRD has changed, and the client resumes
+    /// under the new one.
     pub(super) fn emit_converted(
         &mut self,
         converter: &mut Converter,
@@ -68,8 +68,8 @@ impl Watcher {
             calls,
             waiting,
         } = converter;
-        // The old schema would prune new fields. The deletions before the end of a definition are
-        // still sent.
+        // End the watch if the CRD changed, because the old schema would prune new fields. If it
+        // was deleted, the deletions of its objects are still sent.
         if custom.is_outdated(view) && view.object(custom.definition.object.key()).is_some() {
             output.closed = true;
             return Ok(());
@@ -82,6 +82,8 @@ impl Watcher {
             .collect();
         let presented = custom.present(calls, &mut objects);
         if calls.is_waiting() {
+            // Keep the unconverted batch: the next poll must repeat the same calls to find its
+            // replies.
             *waiting = Some((stored, position));
             return Ok(());
         }

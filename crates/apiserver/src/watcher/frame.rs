@@ -60,7 +60,7 @@ impl Watcher {
     }
 }
 
-/// The frame that ends a watch in failure.
+/// Builds the frame that ends a watch with an error.
 pub(super) fn error(status: &Status) -> Bytes {
     let mut out = start("ERROR", 256);
     out.extend_from_slice(&status.to_json());

@@ -1,4 +1,4 @@
-//! APIServices: local entries, availability, requests that are passed on, and discovery.
+//! APIServices: local entries, availability, forwarded requests and discovery.
 
 mod sweeps;
 

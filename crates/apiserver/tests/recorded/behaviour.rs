@@ -1,4 +1,4 @@
-//! Behaviour that no recording shows: conflicts, pages, deletions, representations.
+//! Behavior that no recording covers: conflicts, pagination, deletions and representations.
 
 use std::time::Duration;
 
@@ -179,8 +179,8 @@ fn what_is_written_while_its_collection_is_deleted_is_deleted_all_the_same() {
     let before = server.applied;
     server.meanwhile(other_write(&server, "b", "2"));
     server.ok(Method::Delete, MAPS, Value::Null);
-    // Three that are proposed together, the other client's, and the one that it made stale once
-    // more.
+    // Three writes are proposed together, then the other client's, then a retry of the one that it
+    // made stale.
     assert_eq!(
         (server.applied - before, names(&server.get(MAPS)).len()),
         (5, 0)
@@ -404,7 +404,8 @@ fn a_service_address_is_given_once_even_to_two_at_a_time() {
              failed to allocate IP 10.43.0.77: provided IP is already allocated"
         )
     };
-    // The first finds it taken when its transaction is applied, the second already in the view.
+    // The first request finds the conflict when its transaction is applied. The second already
+    // finds it in the view.
     for name in ["b", "c"] {
         let status = server.response(service(name)).failure().unwrap();
         assert_eq!((status.code, status.message), (422, expected(name)));
@@ -417,7 +418,8 @@ fn a_service_address_is_given_once_even_to_two_at_a_time() {
 fn a_generated_name_that_is_taken_is_replaced_by_another() {
     let mut server = Server::new();
     let generate = request(Method::Post, MAPS).json(json!({"metadata": {"generateName": "gn-"}}));
-    // Both machines draw from the same seed, so the other takes the very name that comes first.
+    // Both machines use the same seed, so the other one takes exactly the name that is generated
+    // first.
     let seed = server.rng.clone();
     let other = server.proposed(generate.clone());
     server.rng = seed;

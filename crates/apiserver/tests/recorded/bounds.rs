@@ -14,7 +14,7 @@ fn texts(count: usize) -> Value {
     (0..count).map(|number| format!("a.b/{number}")).collect()
 }
 
-/// A server that holds a ConfigMap `old` which it did not check.
+/// Returns a server that holds a ConfigMap `old`, stored without validation.
 fn server_with(mut object: Value) -> Server {
     for (field, value) in [("name", "old"), ("namespace", "default"), ("uid", "u")] {
         object["metadata"][field] = value.into();

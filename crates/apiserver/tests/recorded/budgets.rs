@@ -1,5 +1,5 @@
-//! Quotas, LimitRanges, disruption budgets and old autoscalers, in the states that a server without
-//! controllers never recorded.
+//! Quotas, LimitRanges, disruption budgets and old autoscalers, in states that a recording without
+//! controllers could not reach.
 
 use coracle_api::Method;
 use coracle_store::Entry;
@@ -111,7 +111,7 @@ fn a_limit_range_fills_the_gaps_of_a_container_and_bounds_the_whole_pod() {
     server.ok(Method::Post, PODS, large);
 }
 
-/// The running pods `a` and `b` under one budget.
+/// Returns a server with the running pods `a` and `b`, covered by one budget.
 fn guarded(ready: &str, policy: &str, [healthy, desired]: [i64; 2]) -> Server {
     let mut server = Server::new();
     for name in ["a", "b"] {

@@ -1,5 +1,5 @@
-//! Custom resources beyond the recording: schemas that change, CEL rules, apply, and the published
-//! documents.
+//! Custom resource behavior that the recording does not cover: schema changes, CEL rules, apply and
+//! the published documents.
 
 mod versions;
 
@@ -17,8 +17,8 @@ fn yaml(text: &str) -> Value {
     coracle_api::codec::yaml::parse(text.as_bytes()).unwrap()
 }
 
-/// Version `v1`, served and stored. `spec` has the keywords of the schema of `spec`, in YAML's flow
-/// style.
+/// Returns a served and stored version `v1`. `spec` holds the schema keywords for the `spec` field,
+/// in YAML flow style.
 fn version(spec: &str) -> Value {
     let properties = json!({
         "spec": yaml(&format!("{{type: object, {spec}}}")),
@@ -38,7 +38,7 @@ fn foo(name: &str, spec: &str) -> Value {
     json!({"apiVersion": "ex.io/v1", "kind": "Foo", "metadata": {"name": name}, "spec": yaml(spec)})
 }
 
-/// The causes of a refusal; none for a success.
+/// Returns the causes of a rejection, or none for a success.
 #[track_caller]
 fn causes(response: Response) -> Vec<String> {
     let Some(status) = response.failure() else {
@@ -54,7 +54,7 @@ fn causes(response: Response) -> Vec<String> {
 const ACCEPTED: [&str; 0] = [];
 
 impl Server {
-    /// Does the work of the naming controller for a new definition.
+    /// Does the work of the naming controller for a new CRD.
     pub(crate) fn establish(&mut self, definition: &Value) {
         let conditions =
             ["NamesAccepted", "Established"].map(|name| json!({"type": name, "status": "True"}));
@@ -82,7 +82,7 @@ impl Server {
         );
     }
 
-    /// A server-side apply. `manager` may be followed by more of the query.
+    /// Sends a server-side apply. `manager` may be followed by more query parameters.
     fn apply_as(&mut self, manager: &str, path: &str, config: Value) -> Response {
         let patch = request(Method::Patch, &format!("{path}?fieldManager={manager}"));
         self.response(
@@ -590,7 +590,7 @@ fn no_object_is_created_once_the_deletion_of_its_definition_is_in_the_log() {
 
 #[test]
 fn a_definition_in_protobuf_keeps_its_items_and_additional_properties() {
-    // Protobuf allows a varint of two bytes for a small number too.
+    // Protobuf allows a two-byte varint even for a small number.
     let varint = |number: usize| [number as u8 | 0x80, (number >> 7) as u8];
     let field = |number: usize, parts: &[&[u8]]| {
         let content = parts.concat();
@@ -734,7 +734,7 @@ fn the_scale_of_a_custom_object_takes_no_strategic_merge_patch() {
     );
 }
 
-/// kube-apiserver 1.34.3 answers so, and the sources of 1.36 agree.
+/// The expected responses are those of kube-apiserver 1.34.3, and the 1.36 sources agree.
 #[test]
 fn a_whole_number_is_checked_against_the_whole_part_of_a_bound() {
     let mut server = Server::defining(&[version(

@@ -13,7 +13,7 @@ fn service(name: &str, addresses: &[&str]) -> Value {
     json!({"metadata": {"name": name}, "spec": {"ports": [{"port": 80}], "externalIPs": addresses}})
 }
 
-/// A server with a Service that has two external addresses, which no other may have from now on.
+/// Returns a server that denies new external addresses, with an existing Service that has two.
 fn denying() -> Server {
     let mut server = Server::new();
     server.ok(

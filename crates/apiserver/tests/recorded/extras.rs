@@ -1,4 +1,4 @@
-//! Answers that the recording lacks: unserved kinds, many warnings, the addresses of Services.
+//! Responses that the recording lacks: unserved kinds, many warnings and the addresses of Services.
 
 use coracle_api::Method::{Delete, Get, Post, Put};
 use serde_json::{Value, json};

@@ -1,4 +1,5 @@
-//! A loop that owns a store, applies transactions at once and runs request machines to their end.
+//! A test server that owns a store, applies transactions immediately and runs request machines to
+//! completion.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,18 +16,16 @@ use coracle_base::{Instant, Now, Rng, Timestamp};
 use coracle_store::{Applied, Entry, Refused, Store, StoreOptions, Transaction, View, Write};
 use serde_json::{Value, json};
 
-/// How a request ended.
+/// The outcome of a request.
 #[derive(Debug)]
 pub(crate) enum Reply {
-    /// With an answer.
     Response(Response),
-    /// With a stream of events.
     Watch(Box<Watcher>),
-    /// With a stream of bytes.
     Tunnel(TunnelSpec),
 }
 
-/// The answer of a driver without a key: tokens are not signed, and only their claims are read.
+/// Answers a callout like a driver without a key: tokens are not signed, and only their claims are
+/// read.
 fn answer(callout: Callout) -> Value {
     let base64 = base64::engine::general_purpose::URL_SAFE_NO_PAD;
     match callout {
@@ -55,9 +54,9 @@ pub(crate) struct Server {
     pub(crate) now: Now,
     /// The usage that nodes report.
     pub(crate) usage: Value,
-    /// How webhooks answer, by name; others cannot be reached.
+    /// The script of each webhook, by name. All other webhooks are unreachable.
     pub(crate) webhooks: BTreeMap<String, WebhookScript>,
-    /// The name of each webhook that was called, with the review that it got.
+    /// The name of each webhook that was called, with the review that it received.
     pub(crate) reviews: Vec<(String, Value)>,
     /// Another client's transaction, applied once between a proposal and its application.
     meanwhile: Option<Transaction>,
@@ -97,12 +96,11 @@ impl Server {
         server
     }
 
-    /// The current state.
     pub(crate) fn view(&self) -> View {
         self.store.view()
     }
 
-    /// Lets time pass.
+    /// Advances the clock.
     pub(crate) fn advance(&mut self, duration: Duration) {
         self.now = self.now.after(duration);
     }
@@ -112,7 +110,7 @@ impl Server {
         self.meanwhile = Some(transaction);
     }
 
-    /// Runs a request to its end.
+    /// Runs a request to completion.
     pub(crate) fn run(&mut self, request: Request) -> Reply {
         let mut machine = RequestMachine::new(self.options.clone(), request, self.rng.fork());
         machine = machine.with_heartbeats(self.heartbeats.clone());
@@ -160,7 +158,7 @@ impl Server {
         }
     }
 
-    /// A request's first proposal, without applying it.
+    /// Returns a request's first proposal without applying it.
     #[track_caller]
     pub(crate) fn proposed(&mut self, request: Request) -> Transaction {
         let mut machine = RequestMachine::new(self.options.clone(), request, self.rng.fork());
@@ -170,7 +168,7 @@ impl Server {
         }
     }
 
-    /// Applies a transaction as an entry of its own.
+    /// Applies a transaction as its own log entry.
     pub(crate) fn apply(&mut self, transaction: Transaction) -> Result<Applied, Refused> {
         let entry = Entry {
             transactions: vec![transaction],
@@ -180,7 +178,7 @@ impl Server {
         self.store.apply(1, &entry).remove(0)
     }
 
-    /// Runs a request that is answered.
+    /// Runs a request that must end in a plain response.
     #[track_caller]
     pub(crate) fn response(&mut self, request: Request) -> Response {
         match self.run(request) {
@@ -189,7 +187,7 @@ impl Server {
         }
     }
 
-    /// Runs a request of the administrator with a value as its body, and gives the answer.
+    /// Sends a request as the administrator with a value as its body, and returns the response.
     #[track_caller]
     pub(crate) fn send(&mut self, method: Method, path: &str, body: Value) -> Response {
         let mut request = request(method, path);
@@ -199,7 +197,7 @@ impl Server {
         self.response(request)
     }
 
-    /// The same for a request that succeeds; gives the answer's body.
+    /// Sends a request that must succeed, and returns the response body.
     #[track_caller]
     pub(crate) fn ok(&mut self, method: Method, path: &str, body: Value) -> Value {
         let response = self.send(method, path, body);
@@ -211,7 +209,7 @@ impl Server {
         response.value()
     }
 
-    /// The same for a request that fails; gives the code and the message.
+    /// Sends a request that must fail, and returns the code and the message.
     #[track_caller]
     pub(crate) fn fails(&mut self, method: Method, path: &str, body: Value) -> (u16, String) {
         let response = self.send(method, path, body);
@@ -221,13 +219,12 @@ impl Server {
         (response.status, status.message)
     }
 
-    /// GET.
     #[track_caller]
     pub(crate) fn get(&mut self, path: &str) -> Value {
         self.ok(Method::Get, path, Value::Null)
     }
 
-    /// A merge patch.
+    /// Sends a merge patch.
     #[track_caller]
     pub(crate) fn merge(&mut self, path: &str, patch: Value) -> Response {
         self.response(
@@ -237,7 +234,7 @@ impl Server {
         )
     }
 
-    /// A user's request with a body. A PATCH is a merge patch.
+    /// Sends a request with a body as the given user. A PATCH is a merge patch.
     #[track_caller]
     pub(crate) fn send_as(
         &mut self,
@@ -258,8 +255,7 @@ impl Server {
         })
     }
 
-    /// A user with these verbs on a resource of the core group: in one namespace, or in the whole
-    /// cluster.
+    /// Creates a user with these verbs on a core resource, either in one namespace or cluster-wide.
     pub(crate) fn user(
         &mut self,
         name: &str,
@@ -306,7 +302,7 @@ impl Server {
         .unwrap();
     }
 
-    /// A watch.
+    /// Starts a watch.
     #[track_caller]
     pub(crate) fn watch(&mut self, path: &str) -> Box<Watcher> {
         match self.run(request(Method::Get, path)) {
@@ -315,7 +311,7 @@ impl Server {
         }
     }
 
-    /// A watch's new events, as values, and whether it has closed.
+    /// Returns a watch's new events as values, and whether it has closed.
     pub(crate) fn poll(&mut self, watcher: &mut Watcher) -> (Vec<Value>, bool) {
         let mut events = Vec::new();
         loop {
@@ -340,7 +336,7 @@ impl Server {
     }
 }
 
-/// A request of the administrator; the path may have a query.
+/// Builds a request from the administrator. The path may include a query.
 pub(crate) fn request(method: Method, path: &str) -> Request {
     let (path, query) = path.split_once('?').unwrap_or((path, ""));
     let mut admin = UserInfo::admin("admin");
@@ -354,7 +350,6 @@ pub(crate) fn request(method: Method, path: &str) -> Request {
     request
 }
 
-/// A body of bytes.
 pub(crate) fn bytes(text: &str) -> Body {
     Body::Bytes(text.as_bytes().to_vec().into())
 }
@@ -381,7 +376,7 @@ pub(crate) fn config_map(name: &str, value: &str) -> Value {
     json!({"metadata": {"name": name}, "data": {"k": value}})
 }
 
-/// The names of a list.
+/// Returns the names of the items in a list.
 pub(crate) fn names(list: &Value) -> Vec<String> {
     list["items"]
         .as_array()

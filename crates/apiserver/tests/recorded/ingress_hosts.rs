@@ -1,4 +1,4 @@
-//! A host of an Ingress belongs to the namespace that had it first.
+//! An Ingress host belongs to the namespace that claimed it first.
 
 use coracle_api::Method;
 use coracle_api::ingress::{CONTROLLER, SHARED_HOSTS};
@@ -14,8 +14,8 @@ fn ingress(name: &str, class: &str, host: &str) -> Value {
     json!({"metadata": {"name": name}, "spec": {"ingressClassName": class, "rules": [{"host": host}]}})
 }
 
-/// The namespace `other` has the oldest Ingresses. Then `default` has claimed a host and a
-/// wildcard.
+/// Returns a server in which the namespace `other` has the oldest Ingresses, and `default` later
+/// claimed a host and a wildcard.
 fn server() -> Server {
     let mut server = Server::new();
     server.ok(

@@ -1,4 +1,4 @@
-//! Rare mistakes in objects, with the causes that a real server names.
+//! Rare mistakes in objects, with the causes that a real server reports.
 
 use std::collections::BTreeSet;
 

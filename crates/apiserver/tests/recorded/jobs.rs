@@ -1,5 +1,4 @@
-//! The rules of Jobs that depend on their status, which the recording of a server without
-//! controllers does not reach.
+//! Job validation that depends on the status, which a recording without controllers does not cover.
 
 use coracle_api::Method;
 use serde_json::{Value, json};

@@ -1,11 +1,11 @@
-//! Every kind against the answers of a kube-apiserver 1.36.2 that ran alone: defaults, validation,
-//! patches, apply, tables.
+//! Compares every kind with the responses of a standalone kube-apiserver 1.36.2: defaults,
+//! validation, patches, apply and tables.
 //!
-//! `tests/data/kinds` has a file a kind, also for kinds that are not served yet: their files count
-//! from their first day. `tests/data/different.txt` lists the answers that differ, each with its
-//! reason.
+//! `tests/data/kinds` has one file per kind, including kinds that are not served yet; such a file
+//! is checked as soon as its kind is served. `tests/data/different.txt` lists the responses that
+//! differ, each with the reason.
 //!
-//! With `TRANSCRIPT=<folder>` in the environment the files are made again from a recording:
+//! Set `TRANSCRIPT=<folder>` to regenerate the files from a recording, which consists of
 //! `requests.jsonl` and `answers.jsonl`.
 
 mod answer;
@@ -26,10 +26,10 @@ use crate::harness::{Server, bytes, request};
 const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/kinds");
 const DIFFERENT: &str = include_str!("../data/different.txt");
 
-/// The namespace that stands for `$NS`: no other text of an answer holds it.
+/// The namespace substituted for `$NS`. No other string in a response contains it.
 const NAMESPACE: &str = "t5eed5eed";
 
-/// The differences that are known: the reason of each case.
+/// Returns the reason for each known difference, by case.
 fn known() -> BTreeMap<&'static str, &'static str> {
     let mut reason = "";
     let mut known = BTreeMap::new();
@@ -61,7 +61,7 @@ fn is_served(kind: &Kind) -> bool {
         .is_some()
 }
 
-/// Runs a case, and gives its comparable answer.
+/// Runs a case and returns its response in comparable form.
 fn ask(server: &mut Server, kind: &Kind, case: &Case) -> Answer {
     let path = case.path.replace("$NS", NAMESPACE);
     let method = match case.method.as_str() {
@@ -105,8 +105,7 @@ fn ask(server: &mut Server, kind: &Kind, case: &Case) -> Answer {
     Answer::of(&response, case, &masks)
 }
 
-/// Runs all cases of a kind, and gives those whose answers differ, each with a line for each
-/// difference.
+/// Runs all cases of a kind and returns those whose responses differ, with one line per difference.
 fn differences(kind: &Kind) -> Vec<(String, String)> {
     let mut server = Server::new();
     server.ok(
@@ -183,7 +182,7 @@ fn every_kind_answers_as_a_real_api_server_does() {
     assert!(report.is_empty(), "{report}");
 }
 
-/// The value at a pointer, null where there is none.
+/// Returns the value at a JSON pointer, or null if there is none.
 fn at<'a>(value: &'a Value, pointer: &str) -> &'a Value {
     value.pointer(pointer).unwrap_or(&Value::Null)
 }

@@ -1,7 +1,7 @@
 //! The API server in one process: a store, a clock and requests, without a driver.
 //!
-//! `recording` and `kinds` compare answers with those of real kube-apiservers. The other modules
-//! test behaviour that no recording shows.
+//! `recording` and `kinds` compare responses with those of real kube-apiservers. The other modules
+//! test behavior that no recording covers.
 
 mod aggregator;
 mod behaviour;

@@ -45,7 +45,7 @@ fn mask_cells(cells: &mut Value) {
     }
 }
 
-/// Masks a text.
+/// Masks a string.
 pub(crate) fn masked(text: &str) -> String {
     if Timestamp::parse(text).is_ok() {
         return "TIME".into();

@@ -11,7 +11,7 @@ use crate::harness::{Server, request};
 const NODES: &str = "/apis/metrics.k8s.io/v1beta1/nodes";
 const PODS: &str = "/apis/metrics.k8s.io/v1beta1/namespaces/default/pods";
 
-/// A server with two nodes, and two pods on the first that are measured.
+/// Returns a server with two nodes, and two pods with metrics on the first node.
 fn server() -> Server {
     let mut server = Server::new();
     for name in ["one", "two"] {

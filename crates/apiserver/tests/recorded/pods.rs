@@ -15,7 +15,7 @@ fn pod(mut spec: Value, mut container: Value) -> Value {
     json!({"metadata": {"name": "p"}, "spec": spec})
 }
 
-/// A Burstable pod, bound to a node of two cores that declares no features.
+/// Returns a server with a Burstable pod, bound to a two-core node that declares no features.
 fn bound() -> Server {
     let mut server = Server::new();
     let status = json!({"allocatable": {"cpu": "2", "memory": "1Gi"}});

@@ -70,7 +70,7 @@ fn pod() -> Value {
     json!({"metadata": {"generateName": "p"}, "spec": {"containers": [{"name": "c", "image": "i"}]}})
 }
 
-/// The words of the policy `p` about a new object.
+/// Returns the message of the policy `p` about a new object.
 #[track_caller]
 fn denial(server: &mut Server, path: &str, object: Value) -> String {
     let (_, message) = server.fails(Post, path, object);

@@ -1,7 +1,8 @@
-//! The requests in `tests/data/requests.txt` against the answers in `tests/data/answers.txt`.
+//! Replays the requests in `tests/data/requests.txt` and compares the responses with
+//! `tests/data/answers.txt`.
 //!
-//! The answers are those of a kube-apiserver 1.36 with its controllers, masked. With
-//! `RECORDING=<file>` in the environment the answers are made anew out of a raw recording.
+//! The expected responses come from a kube-apiserver 1.36 with its controllers, and are masked. Set
+//! `RECORDING=<file>` to regenerate them from a raw recording.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -17,7 +18,7 @@ const REQUESTS: &str = include_str!("../data/requests.txt");
 const CONTROLLERS: &str = include_str!("../data/controllers.txt");
 const ANSWERS: &str = include_str!("../data/answers.txt");
 
-/// Answers that differ, each with its reason.
+/// The responses that are known to differ, each with the reason.
 const DIFFERENT: &[(&str, &str)] = &[
     (
         "table roles",
@@ -30,10 +31,10 @@ const DIFFERENT: &[(&str, &str)] = &[
     ("oidc", "tokens are signed with ES256 here"),
 ];
 
-/// Headers that are compared where the recording has headers.
+/// The headers to compare, if the recording includes headers.
 const HEADERS: [&str; 5] = ["warning", "cache-control", "vary", "etag", "location"];
 
-/// An answer in the form in which it is compared.
+/// A response in comparable form.
 #[derive(Clone, Debug, Default, PartialEq)]
 struct Answer {
     /// The code and the content type.
@@ -81,7 +82,7 @@ fn blocks(text: &str) -> Vec<(String, String)> {
         .collect()
 }
 
-/// Reads a request; `None` for an unknown user, which the driver refuses.
+/// Parses a request. Returns `None` for an unknown user, whom the driver would reject.
 fn parse_request(block: &str) -> Option<Request> {
     let (head, body) = block.split_once("\n\n").unwrap_or((block, ""));
     let mut lines = head.lines();
@@ -160,7 +161,7 @@ fn masked_header(name: &str, value: &str) -> String {
     }
 }
 
-/// The answer in a block of a raw recording.
+/// Parses the response in a block of a raw recording.
 fn recorded(block: &str) -> Answer {
     let (body, last) = block.trim_end().rsplit_once('\n').unwrap_or(("", block));
     let head = last

@@ -1,4 +1,5 @@
-//! Writes that change the stored text of a pod give the same result as writes of the whole pod.
+//! Checks that the fast paths, which edit a pod's stored text, give the same result as writing the
+//! whole pod.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -75,7 +76,7 @@ fn a_patch_of_the_status_alone_equals_one_that_also_names_the_spec() {
                     "application/strategic-merge-patch+json"
                 });
                 let response = server.response(request.json(patch));
-                // A refusal may quote the patch.
+                // A rejection may quote the patch.
                 let body = response.is_success().then(|| response.value());
                 (response.status, body, response.headers, stored(server))
             };
@@ -101,7 +102,7 @@ fn with_bound_pod() -> Server {
     server
 }
 
-/// Sends a patch as the node agent does, and returns the code of the answer.
+/// Sends a patch as the node agent does, and returns the status code.
 fn report(server: &mut Server, node: &str, mut patch: Value) -> u16 {
     patch["metadata"]["uid"] = server.get(POD)["metadata"]["uid"].clone();
     let request = coracle_api::Request::new(Patch, format!("{POD}/status"), UserInfo::node(node));
@@ -167,8 +168,8 @@ fn the_report_of_a_node_takes_the_short_path() {
     assert!(server.get(POD)["metadata"]["selfLink"].is_null());
 }
 
-/// Reports a new status, and says how the server took it: by the `short` path, by the `general`
-/// one, or with a refusal.
+/// Reports a new status and returns how the server handled it: by the `short` path, by the
+/// `general` path, or with a rejection.
 fn path_of_a_report(server: &mut Server) -> &'static str {
     mark(server);
     let reason = format!("at {}", server.view().revision());
@@ -179,7 +180,7 @@ fn path_of_a_report(server: &mut Server) -> &'static str {
     }
 }
 
-/// A list of one rule for all operations on a resource, with further fields.
+/// Builds a list with one rule for all operations on a resource, plus extra fields.
 fn rules(resource: &str, more: Value) -> Value {
     let mut rule = json!({"operations": ["*"], "apiGroups": ["*"], "apiVersions": ["*"], "resources": [resource]});
     rule.as_object_mut()
@@ -351,7 +352,7 @@ fn the_next_report_follows_each_change_of_a_webhook_a_policy_or_a_namespace() {
 
 #[test]
 fn an_unrelated_mutating_webhook_leaves_a_creation_as_it_is_without_one() {
-    // The mutating chain makes the server name the object a second time.
+    // With a mutating chain, the server generates the name a second time.
     let created = |phase| {
         let mut server = Server::new();
         hook(&mut server, (phase, "a"), "secrets", Null, Script::allow());

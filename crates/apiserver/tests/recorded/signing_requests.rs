@@ -1,4 +1,4 @@
-//! The rights to approve and to sign a CertificateSigningRequest.
+//! The permissions to approve and to sign a CertificateSigningRequest.
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
@@ -15,8 +15,8 @@ fn pem(label: &str) -> String {
     ))
 }
 
-/// The code and the stored status after a patch by a user that may write all requests and has one
-/// right on signers.
+/// Sends a patch as a user who may write all signing requests and has one permission on signers.
+/// Returns the code and the stored status.
 fn write(verb: &str, signer: &str, subresource: &str, status: &Value) -> (u16, Value) {
     let mut server = Server::new();
     let rbac = "/apis/rbac.authorization.k8s.io/v1";

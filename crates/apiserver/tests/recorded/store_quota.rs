@@ -1,4 +1,4 @@
-//! A full namespace and a full store: the writes that they refuse, and the writes that go on.
+//! A full namespace and a full store: which writes are rejected, and which still succeed.
 
 use std::sync::Arc;
 
@@ -18,8 +18,8 @@ fn data(bytes: usize) -> Value {
     json!({"data": {"large": "x".repeat(bytes)}})
 }
 
-/// Lowers the member's memory, until the store has this many percent of its quota. Cluster-scoped
-/// objects make up most of it.
+/// Lowers the member's memory until the store uses `percent` of its quota. Most of the store
+/// consists of cluster-scoped objects.
 fn fill_store(server: &mut Server, percent: u64) {
     let annotations = json!({"large": "x".repeat(200_000)});
     server.ok(

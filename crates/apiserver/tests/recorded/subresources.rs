@@ -9,7 +9,7 @@ use crate::harness::{Reply, Server, names, request};
 
 const PODS_PATH: &str = "/api/v1/namespaces/default/pods";
 
-/// A pod that a node has, running.
+/// Creates a pod that is running on a node.
 fn running_pod(server: &mut Server) {
     let pod =
         json!({"metadata": {"name": "p"}, "spec": {"containers": [{"name": "c", "image": "i"}]}});

@@ -1,4 +1,4 @@
-//! Tokens of ServiceAccounts: valid requests, and how long they hold.
+//! ServiceAccount tokens: which requests are valid, and how long the tokens stay valid.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ const TOKEN: &str = "/api/v1/namespaces/default/serviceaccounts/default/token";
 const PODS: &str = "/api/v1/namespaces/default/pods";
 const REVIEWS: &str = "/apis/authentication.k8s.io/v1/tokenreviews";
 
-/// A pod of the account `default`.
+/// Creates a pod with the `default` ServiceAccount.
 fn create_pod(server: &mut Server, name: &str) -> Value {
     let spec =
         json!({"serviceAccountName": "default", "containers": [{"name": "c", "image": "img"}]});
@@ -31,7 +31,7 @@ fn token(server: &mut Server, spec: Value) -> String {
     answer["status"]["token"].as_str().unwrap().to_owned()
 }
 
-/// The result of a review: the user, or why there is none.
+/// Returns the result of a review: the user, or the reason why there is none.
 fn review(server: &mut Server, spec: &Value) -> Value {
     server.ok(Method::Post, REVIEWS, json!({ "spec": spec }))["status"].clone()
 }

@@ -56,7 +56,7 @@ fn adds(path: &'static str, value: Value) -> Script {
     Script::patch(move |_| json!([{"op": "add", "path": path, "value": value}]))
 }
 
-/// One field of each AdmissionRequest so far.
+/// Returns one field of each AdmissionRequest sent so far.
 fn seen(server: &Server, pointer: &str) -> Value {
     server
         .reviews

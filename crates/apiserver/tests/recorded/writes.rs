@@ -1,5 +1,5 @@
-//! Rules that all writes have in common: warnings, stated versions, dry runs, and objects that were
-//! stored under other rules.
+//! Rules common to all writes: warnings, explicit resource versions, dry runs, and objects stored
+//! under older rules.
 
 use coracle_api::resources::{INGRESSES, SERVICES};
 use coracle_api::{Attributes, Method, ObjectKey, canonical_json};

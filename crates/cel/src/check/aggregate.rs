@@ -1,5 +1,5 @@
-//! Checks the literals of lists and maps, and the initialisers `Object{..}` and `JSONPatch{..}` of
-//! mutating policies.
+//! Checks list and map literals, and the `Object{..}` and `JSONPatch{..}` initializers of mutating
+//! policies.
 
 use std::sync::Arc;
 
@@ -31,7 +31,7 @@ fn initialiser(name: &str) -> Option<Type> {
 }
 
 impl<'e> Checker<'e> {
-    /// A list if an entry has one operand, and a map if it has two.
+    /// Checks a list literal if `width` is 1, or a map literal if it is 2.
     pub(super) fn collection(
         &mut self,
         expr: &'e Expr<'e>,
@@ -65,6 +65,7 @@ impl<'e> Checker<'e> {
         };
         let is_constant =
             !optional.contains(&true) && operands.iter().all(|operand| operand.node.is_constant());
+        // A constant literal is free at run time, although the estimate above still counts it.
         let cost = if is_constant { 0 } else { cost };
         let aggregate = Box::new(Aggregate {
             operands: nodes(operands),
@@ -103,7 +104,8 @@ impl<'e> Checker<'e> {
         first_and_common.map_or_else(|| self.inference.fresh(), |(_, common)| common)
     }
 
-    /// Kubernetes wants the parts of a literal to have one type, and `dyn` is no exception.
+    /// Checks that the elements of each literal have the same type. Kubernetes requires this, even
+    /// for `dyn`.
     pub(super) fn check_alike(&mut self) {
         for (at, expected, actual) in std::mem::take(&mut self.alike) {
             let expected = self.inference.finish(&expected);
@@ -114,7 +116,8 @@ impl<'e> Checker<'e> {
         }
     }
 
-    /// The type that a part contributes: the content of an optional if the part has `?` before it.
+    /// Returns the type that an element contributes. If it is prefixed with `?`, that is the
+    /// optional's inner type.
     fn content(&mut self, of: &Type, is_optional: bool, at: usize) -> Type {
         match &of.kind {
             Kind::Optional(inner) if is_optional => return (**inner).clone(),

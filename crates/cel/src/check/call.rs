@@ -1,4 +1,4 @@
-//! Checks calls and operators: finds the overloads, and prepares constant arguments once.
+//! Checks calls and operators by resolving overloads, and precomputes constant arguments.
 
 use std::sync::Arc;
 
@@ -49,6 +49,7 @@ impl<'e> Checker<'e> {
         if let Some(shape) = super::macros::shape(name, expr.operands.len() - 1) {
             return self.comprehension(shape, expr);
         }
+        // A namespaced function such as `cel.bind` parses as a method call on an identifier.
         if let Form::Identifier(namespace) = expr.operands[0].form {
             let qualified = format!("{namespace}.{name}");
             if qualified == "cel.bind"
@@ -127,6 +128,8 @@ impl<'e> Checker<'e> {
                 if self.env.defers_costly_patterns && weight_of_text(source) > source.len() {
                     return;
                 }
+                // Limit the total work of compiling patterns. An invalid one uses up the whole
+                // allowance.
                 if self.pattern_weight > WEIGHT_MAX {
                     self.bad_constant = Some("the regular expressions are too large".into());
                     return;
@@ -209,6 +212,8 @@ impl<'e> Checker<'e> {
                 let of = self
                     .inference
                     .resolve(&instantiate(&overload.result, first));
+                // If several overloads match and their results differ, the type is only known at
+                // run time.
                 result = Some(if result.is_none_or(|other| other == of) {
                     of
                 } else {
@@ -238,10 +243,12 @@ impl<'e> Checker<'e> {
             }
             _ => estimate::call(&classes, &operands, self.root),
         };
+        // The sum of an empty list depends on its element type, so pass that type's zero as an
+        // extra operand.
         if name == "sum" {
             operands.push(Checked::literal(Literal::Scalar(library::lists::zero(&of))));
         }
-        // Kubernetes charges one unit where only the run knows the overload.
+        // Kubernetes charges one unit if the overload is only known at run time.
         let cost = if classes.iter().all(|class| *class == classes[0]) {
             classes[0]
         } else {
@@ -256,10 +263,12 @@ impl<'e> Checker<'e> {
 
     fn node(&mut self, function: &'static Function, cost: Cost, mut operands: Box<[Node]>) -> Node {
         match (function.name, &mut *operands) {
+            // These operators evaluate their operands lazily, so they cannot be ordinary calls.
             ("_?_:_", _) => return Node::Conditional(operands),
             ("or" | "orValue", _) => {
                 return Node::Alternative(function.name == "orValue", operands);
             }
+            // A cost of zero marks a constant list.
             ("@in", [wanted, Node::List(list)]) if list.cost == 0 => {
                 let wanted = std::mem::replace(wanted, Node::Literal(Literal::Scalar(Val::Null)));
                 return Node::OneOf(Box::new(wanted), std::mem::take(&mut list.operands));

@@ -1,8 +1,8 @@
-//! The static estimate of an expression's cost, from the bounds of the schema.
+//! Estimates an expression's cost statically, from the size limits in the schema.
 //!
-//! Published definitions fit Kubernetes' budget only as Kubernetes estimates them. So this module
-//! keeps Kubernetes' blind spots. A key of a map has the size 0, and a part of a computed value has
-//! the size of `self`. The limits at run time cover both.
+//! Published CRDs only fit Kubernetes' budget under Kubernetes' own estimate, so this module keeps
+//! its blind spots. A map key has size 0, and a part of a computed value has the size of `self`.
+//! The runtime limits cover both cases.
 
 use super::Checked;
 use crate::Type;
@@ -11,7 +11,7 @@ use crate::node::{Literal, Macro, Node};
 use crate::types::Kind;
 use crate::value::Val;
 
-/// The node of the schema that an expression stands for.
+/// The schema node that an expression refers to.
 #[derive(Clone, Copy, Default)]
 pub(super) enum Origin<'e> {
     #[default]
@@ -39,9 +39,9 @@ impl<'e> Origin<'e> {
 pub(super) struct Estimate<'e> {
     pub(super) cost: u64,
     pub(super) origin: Origin<'e>,
-    /// The size at most, where the expression itself bounds it.
+    /// The maximum size, if the expression itself determines one.
     pub(super) size: Option<u64>,
-    /// The same for the items of a list or the values of a map.
+    /// The maximum size of a list's items or a map's values, if the expression determines one.
     pub(super) element_size: Option<u64>,
 }
 
@@ -54,7 +54,7 @@ impl<'e> Estimate<'e> {
         }
     }
 
-    /// The cost of these operands, and `cost` more.
+    /// Adds `cost` to the total cost of the operands.
     pub(super) fn sum(cost: u64, operands: &[Checked<'_>]) -> Self {
         Self::at(
             operands.iter().fold(cost, |sum, operand| {
@@ -105,7 +105,7 @@ fn larger_element(a: &Checked<'_>, b: &Checked<'_>) -> Option<u64> {
     Some(a.estimate.element_size?.max(b.estimate.element_size?))
 }
 
-/// The estimate for a call that may end in overloads of these classes.
+/// Estimates a call that may resolve to an overload of any of these cost classes.
 pub(super) fn call<'e>(classes: &[Cost], operands: &[Checked<'e>], root: &'e Type) -> Estimate<'e> {
     let mut cost = 0;
     let mut size = None;
@@ -143,6 +143,7 @@ fn price_and_size(class: Cost, operands: &[Checked<'_>]) -> (u64, Option<u64>) {
         | Cost::Rebuild => Some(a),
         Cost::Index => first.estimate.element_size,
         Cost::Concatenate | Cost::Append => Some(a.saturating_add(b)),
+        // A character takes up to four bytes in UTF-8.
         Cost::ToBytes => Some(a.saturating_mul(4)),
         Cost::Quote => Some(a.saturating_add(1).saturating_mul(2)),
         Cost::Split => Some(constant(2).unwrap_or(a)),
@@ -159,7 +160,7 @@ fn price_and_size(class: Cost, operands: &[Checked<'_>]) -> (u64, Option<u64>) {
                     .saturating_add(b.saturating_mul(a.saturating_sub(1))),
             )
         }
-        // A field may be empty, and the empty string occurs between all characters.
+        // The search string may be empty, in which case it matches between all characters.
         Cost::Replace => Some(match operands[1].estimate.size {
             None | Some(0) => a
                 .saturating_add(1)
@@ -198,7 +199,7 @@ pub(super) fn conditional<'e>(
     }
 }
 
-/// `parts` are the filter, if there is one, and the body.
+/// Estimates a comprehension. `parts` holds the filter, if any, followed by the body.
 pub(super) fn comprehension<'e>(
     kind: Macro,
     range: &Checked<'e>,

@@ -1,27 +1,28 @@
-//! Infers type parameters by unification. `dyn` fits every type.
+//! Infers type parameters by unification. `dyn` unifies with every type.
 //!
-//! An expression can double the size of a type with each call, so the steps and the depth here have
-//! bounds.
+//! Each call in an expression can double the size of a type, so the number of steps and the depth
+//! are limited.
 
 use std::mem::discriminant;
 
 use crate::Type;
 use crate::types::Kind;
 
-/// The steps for one expression at most: forty for each character of the longest expression.
+/// The maximum number of steps per expression, which is forty per character of the longest
+/// expression.
 const STEPS_MAX: usize = 4_000_000;
-/// The steps for one resolved type at most, which bound its size and its depth.
+/// The maximum number of steps for resolving one type, which limits its size and depth.
 const PARTS_MAX: usize = 128;
 
 #[derive(Default)]
 pub(super) struct Inference {
     bound: Vec<Option<Type>>,
-    /// The earlier values of the parameters that the present attempt changed.
+    /// The previous values of the parameters that the current attempt changed.
     undo: Vec<(usize, Option<Type>)>,
     steps: usize,
 }
 
-/// Whether `a` says no more about a value than `b` does.
+/// Whether `a` is at least as general as `b`.
 fn is_as_general(a: &Type, b: &Type) -> bool {
     match a.kind {
         Kind::Dyn | Kind::Parameter(_) => true,
@@ -48,7 +49,7 @@ fn mentions(of: &Type, parameter: usize) -> bool {
             .any(|argument| mentions(argument, parameter))
 }
 
-/// The type with its parameters renumbered from `first` on.
+/// Returns the type with its parameters renumbered to start at `first`.
 pub(super) fn instantiate(of: &Type, first: usize) -> Type {
     match of.kind {
         Kind::Parameter(index) => Type::new(Kind::Parameter(first + index)),
@@ -70,6 +71,7 @@ impl Inference {
     }
 
     fn step(&mut self, parts: usize) -> bool {
+        // An oversized type exhausts the whole budget, which fails the compilation.
         self.steps = if parts > PARTS_MAX {
             STEPS_MAX
         } else {
@@ -78,7 +80,7 @@ impl Inference {
         !self.is_exhausted()
     }
 
-    /// Adds parameters, and returns the number of the first.
+    /// Allocates `count` type parameters and returns the index of the first.
     pub(super) fn reserve(&mut self, count: usize) -> usize {
         self.bound.resize(self.bound.len() + count, None);
         self.bound.len() - count
@@ -88,7 +90,8 @@ impl Inference {
         Type::new(Kind::Parameter(self.reserve(1)))
     }
 
-    /// Whether each actual type fits its expected type. If one does not, no parameter changes.
+    /// Whether every actual type unifies with its expected type. On failure, all parameters are
+    /// rolled back.
     pub(super) fn all_fit(&mut self, pairs: &mut dyn Iterator<Item = (&Type, Type)>) -> bool {
         self.undo.clear();
         for (actual, expected) in pairs {
@@ -106,7 +109,7 @@ impl Inference {
         self.all_fit(&mut std::iter::once((actual, expected.clone())))
     }
 
-    /// The type that covers both.
+    /// Returns a type that covers both `a` and `b`.
     pub(super) fn join(&mut self, a: Type, b: &Type) -> Type {
         if !self.fits(&a, b) {
             Type::DYN
@@ -146,6 +149,7 @@ impl Inference {
     }
 
     fn bind(&mut self, index: usize, to: &Type, depth: usize) -> bool {
+        // A bound parameter is only rebound to a more general type.
         if let Some(earlier) = self.bound[index].clone() {
             let fits = self.unify(to, &earlier, depth);
             if !fits || !is_as_general(to, &earlier) {
@@ -153,6 +157,7 @@ impl Inference {
             }
         }
         let to = self.resolve(to);
+        // Occurs check: a parameter may equal itself, but must not contain itself.
         if mentions(&to, index) {
             return to.arguments().is_empty();
         }
@@ -160,7 +165,7 @@ impl Inference {
         true
     }
 
-    /// The type with every known parameter replaced.
+    /// Substitutes all known parameters in a type.
     pub(super) fn resolve(&mut self, of: &Type) -> Type {
         self.resolve_since(of, self.steps)
     }
@@ -177,7 +182,7 @@ impl Inference {
         }
     }
 
-    /// The final type: an unknown parameter becomes `dyn`.
+    /// Resolves a type and replaces any parameters that are still unknown with `dyn`.
     pub(super) fn finish(&mut self, of: &Type) -> Type {
         erase(&self.resolve(of))
     }

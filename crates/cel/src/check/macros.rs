@@ -9,7 +9,7 @@ use crate::parse::{Expr, Form};
 use crate::types::Kind;
 use crate::value::Val;
 
-/// The macro of a name with this many arguments, and the number of its variables.
+/// Looks up a macro by name and argument count. Also returns the number of variables that it binds.
 pub(super) fn shape(name: &str, arguments: usize) -> Option<(Macro, usize)> {
     Some(match (name, arguments) {
         ("all", 2 | 3) => (Macro::All, arguments - 1),
@@ -36,6 +36,7 @@ impl<'e> Checker<'e> {
         let (names, exprs) = expr.operands[1..].split_at(variables);
         let key = self.bind(kind, names, &range, expr.operands[0].at);
         let mut parts = self.check_all(exprs);
+        // `filter(x, p)` is treated as `map(x, p, x)`.
         if matches!(expr.form, Form::Method("filter")) {
             parts.push(self.check(&names[0]));
         } else if kind == Macro::ExistsOne {
@@ -61,7 +62,7 @@ impl<'e> Checker<'e> {
         }
     }
 
-    /// `cel.bind(name, value, body)`.
+    /// Checks `cel.bind(name, value, body)`.
     pub(super) fn local(
         &mut self,
         name: &'e str,
@@ -79,8 +80,8 @@ impl<'e> Checker<'e> {
         }
     }
 
-    /// Declares two variables, the outer one without a name if the macro has only one. Returns the
-    /// type of the range's keys.
+    /// Declares a macro's variables and returns the type of the range's keys. It always declares
+    /// two, leaving the outer one unnamed if the macro has only one.
     fn bind(&mut self, kind: Macro, exprs: &'e [Expr<'e>], range: &Checked<'e>, at: usize) -> Type {
         let is_for_optional = matches!(kind, Macro::OptMap | Macro::OptFlatMap);
         let (key, value) = match (&range.of.kind, is_for_optional) {
@@ -126,6 +127,7 @@ impl<'e> Checker<'e> {
         };
         let first = (names[0], key.clone(), key_origin);
         let second = (names[exprs.len() - 1], value, value_origin);
+        // A single variable ranges over the keys of a map, but over the items of a list.
         self.locals.extend(match range.of.kind {
             _ if exprs.len() == 2 => [first, second],
             Kind::Map(_) => [("", Type::DYN, Origin::Lost), first],
@@ -153,6 +155,7 @@ impl<'e> Checker<'e> {
             Macro::TransformMap => return Type::map(key, body),
             Macro::OptMap => return body.optional(),
             Macro::SortBy => {
+                // Reuse the overloads of `sort` to check that the keys can be ordered.
                 let keys = Checked {
                     of: body.list(),
                     ..Checked::literal(Literal::Scalar(Val::Null))

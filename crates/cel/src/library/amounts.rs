@@ -1,4 +1,4 @@
-//! Quantities and semantic versions, which share the names of their comparisons.
+//! Quantities and semantic versions, whose comparison functions share the same names.
 
 use std::cmp::Ordering;
 
@@ -67,7 +67,7 @@ pub(crate) fn order_of_versions<'a>(m: &Meter<'a>, a: &str, b: &str) -> Outcome<
     Ok(version(m, a)?.cmp_precedence(&version(m, b)?))
 }
 
-/// Drops a leading `v` and leading zeros, and adds a missing minor or patch number.
+/// Drops a leading `v` and leading zeros, and fills in a missing minor or patch number.
 fn normalize(text: &str) -> String {
     let mut parts = ["0"; 3];
     for (part, mut given) in parts

@@ -1,5 +1,5 @@
-//! `authorizer`: a chain of calls builds a [`Check`], and `check` asks the caller's
-//! [`Authorizer`](crate::Authorizer).
+//! The `authorizer` library. A chain of calls builds a [`Check`], which `check` then passes to the
+//! caller's [`Authorizer`](crate::Authorizer).
 
 use coracle_api::name;
 use serde_json::Value;
@@ -9,7 +9,7 @@ use crate::meter::{Fault, Meter, NO_OVERLOAD, Outcome};
 use crate::value::Val::{self, Bool, Check as At, Decision, Str};
 use crate::{Check, types};
 
-/// How far the chain has come. Each stage is a type of its own.
+/// The current stage of the call chain. Each stage is a distinct CEL type.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Stage {
     Start,
@@ -68,8 +68,8 @@ fn narrowed<'a>(m: &Meter<'a>, check: Check<'a>) -> Outcome<'a> {
     Ok(At(Resource, m.keep(check)?))
 }
 
-/// The value of `authorizer`, or with an AdmissionRequest the value of
-/// `authorizer.requestResource`.
+/// Returns the value of `authorizer`, or of `authorizer.requestResource` if an AdmissionRequest is
+/// given.
 pub(crate) fn begin<'a>(m: &Meter<'a>, request: Option<&'a Value>) -> Outcome<'a, Val<'a>> {
     let Some(request) = request else {
         return Ok(At(Start, m.keep(Check::default())?));

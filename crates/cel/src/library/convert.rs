@@ -56,7 +56,7 @@ fn parsed<'a>(m: &Meter<'a>, value: Option<Val<'a>>, to: &str) -> Outcome<'a> {
     value.ok_or_else(|| fault!(m, "type conversion error from 'string' to '{to}'"))
 }
 
-/// The result of `string` for a scalar other than bytes.
+/// Converts a scalar other than bytes as `string()` does.
 pub(crate) fn text(value: Val<'_>) -> Option<Cow<'_, str>> {
     Some(Cow::Owned(match value {
         Str(text) => return Some(text.into()),
@@ -75,7 +75,7 @@ pub(crate) fn text(value: Val<'_>) -> Option<Cow<'_, str>> {
     }))
 }
 
-/// A number as Go's `%g` writes it.
+/// Formats a number like Go's `%g`.
 fn shortest(value: f64) -> String {
     let scientific = format!("{value:e}");
     match scientific

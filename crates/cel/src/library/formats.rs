@@ -5,7 +5,7 @@ use coracle_api::name::{self, NameRule, Prefix};
 use super::{time, url};
 use crate::value::Val::{Format, Optional, Str};
 
-/// Returns the problems of a text.
+/// Returns the validation errors for a string.
 type Validator = fn(&str) -> Vec<String>;
 
 const FORMATS: [(&str, Validator); 13] = [
@@ -65,8 +65,8 @@ fn unless(is_valid: bool, problem: &str) -> Vec<String> {
     }
 }
 
-/// Whether a text has the format `byte`: padded base64 that is not empty. Its unused bits may have
-/// any value.
+/// Whether a string has the format `byte`, which is nonempty, padded base64. Unused trailing bits
+/// may have any value.
 pub fn is_base64(text: &str) -> bool {
     let digits = text.trim_end_matches('=');
     !digits.is_empty()
@@ -77,18 +77,18 @@ pub fn is_base64(text: &str) -> bool {
             .all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'+' | b'/'))
 }
 
-/// Whether a text has the format `uri`: an absolute URL or an absolute path.
+/// Whether a string has the format `uri`, which is an absolute URL or an absolute path.
 pub fn is_uri(text: &str) -> bool {
     url::check(text).is_ok()
 }
 
-/// Whether a text has the format `duration`: Go's notation, or any text with a number before a unit
-/// of time.
+/// Whether a string has the format `duration`: Go's notation, or any string with a number followed
+/// by a time unit.
 pub fn is_duration(text: &str) -> bool {
     time::schema_duration(text).is_some()
 }
 
-/// The dashes are optional.
+/// Whether a string is a UUID. The dashes are optional.
 fn is_uuid(text: &str) -> bool {
     let rest = [8, 4, 4, 4, 12].into_iter().try_fold(text, |rest, length| {
         let (digits, rest) = rest.split_at_checked(length)?;

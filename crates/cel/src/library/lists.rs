@@ -61,7 +61,7 @@ functions! { m;
     "sets.intersects", OF_SETS, Pairs { [List(a), List(b)] => Bool(any(m, a, b, true)?) }
 }
 
-/// The sum of no values of a type.
+/// The sum of an empty list of this type.
 pub(crate) fn zero(of: &crate::Type) -> Val<'static> {
     match of.kind {
         Kind::Uint => Uint(0),
@@ -90,7 +90,7 @@ fn extreme<'a>(m: &Meter<'a>, list: Items<'a>, wanted: Ordering, name: &str) -> 
     })
 }
 
-/// Whether `items` has an item that is a member of `set`, or with `false` an item that is not.
+/// Whether any of `items` is a member of `set`. If `is_member` is false, whether any is not.
 fn any<'a>(m: &Meter<'a>, items: Items<'a>, set: Items<'a>, is_member: bool) -> Outcome<'a, bool> {
     for item in items.iter(m) {
         if position(m, &mut set.iter(m), item?)?.is_some() == is_member {
@@ -144,8 +144,9 @@ fn flatten<'a>(
     Ok(flat)
 }
 
-/// The second values of the pairs, in the order of the first values.
+/// Sorts the pairs by their first values and returns the second values.
 pub(crate) fn sort<'a>(m: &Meter<'a>, mut pairs: Vec<(Val<'a>, Val<'a>)>) -> Outcome<'a> {
+    // The sort itself cannot fail, so charge for its comparisons and check the keys beforehand.
     for (key, _) in &pairs {
         m.work((1 + key.steps()) * (1 + pairs.len().ilog2() as usize))?;
         order(*key, *key).or(Err(Fault::Failed("list elements must be comparable")))?;

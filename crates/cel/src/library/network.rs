@@ -1,4 +1,4 @@
-//! IP addresses and CIDR ranges. Kubernetes refuses zones, leading zeros and IPv4-mapped addresses.
+//! IP addresses and CIDR ranges. Kubernetes rejects zones, leading zeros and IPv4-mapped addresses.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -37,6 +37,7 @@ functions! { m;
 }
 
 fn address(text: &str) -> Option<IpAddr> {
+    // Only an IPv4-mapped address differs from its canonical form.
     text.parse()
         .ok()
         .filter(|address: &IpAddr| address.to_canonical() == *address)
@@ -46,6 +47,7 @@ fn range(text: &str) -> Option<(IpAddr, u8)> {
     let (first, digits) = text.split_once('/')?;
     let address = address(first)?;
     let prefix = digits.parse::<u8>().ok()?;
+    // Rust's integer parser accepts leading zeros and `+`, but Go's prefix parser does not.
     let is_plain = digits == "0" || !digits.starts_with(['0', '+']);
     (is_plain && prefix <= if address.is_ipv4() { 32 } else { 128 }).then_some((address, prefix))
 }

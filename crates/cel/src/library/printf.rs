@@ -1,5 +1,5 @@
-//! `'%s: %d'.format([..])`, in version 2 of cel-go's string library, which writes numbers for the
-//! locale en-US.
+//! Implements `'%s: %d'.format([..])` as in version 2 of cel-go's string library, which formats
+//! numbers for the en-US locale.
 
 use super::convert;
 use super::strings::quote;
@@ -11,7 +11,7 @@ use crate::value::{List, deeper};
 
 enum Piece<'t> {
     Text(&'t str),
-    /// The letter and the precision.
+    /// The conversion letter and the precision.
     Clause(char, usize),
 }
 
@@ -44,7 +44,7 @@ fn next_piece<'t>(rest: &mut &'t str) -> Result<Piece<'t>, String> {
     }
 }
 
-/// Checks the clauses of a constant text, and their number.
+/// Checks that a constant format string is valid and has one clause per argument.
 pub(crate) fn check(mut text: &str, arguments: usize) -> Result<(), String> {
     let mut clauses = 0;
     while !text.is_empty() {
@@ -112,6 +112,7 @@ fn clause<'a>(
         }
         ('f', Double(number)) => {
             let mut text = format!("{number:.precision$}");
+            // Insert thousands separators from the right, so that the remaining offsets stay valid.
             let whole =
                 usize::from(number.is_sign_negative()) + 1..=text.find('.').unwrap_or(text.len());
             whole
@@ -152,7 +153,7 @@ fn clause<'a>(
     })
 }
 
-/// The clause `%s`. Inside a list or a map, a value looks like its literal.
+/// Formats a value for `%s`. Inside a list or map, a value is written as a literal.
 fn plain<'a>(m: &Meter<'a>, value: Val<'a>, depth: usize) -> Outcome<'a, String> {
     let text = match value {
         Null => "null".to_owned(),

@@ -1,18 +1,19 @@
-//! A quantity with the form in which Kubernetes holds it: digits times a power of ten, in 64 bits
-//! or as a long decimal.
+//! A quantity together with Kubernetes' internal representation of it: digits times a power of ten,
+//! held in 64 bits or as a long decimal.
 //!
-//! The form follows from the text, and shows in two functions: `1.5Gi` is no integer there,
-//! although `1536Mi` is.
+//! The representation depends on how the quantity was written, and two functions expose it. For
+//! example, Kubernetes treats `1536Mi` as an integer, but not `1.5Gi`.
 
 use std::str::FromStr;
 
 use coracle_api::Quantity;
 
-/// The exponent of the finest amount.
+/// The exponent of the smallest representable amount.
 const NANO: i32 = -9;
-/// The decimal digits that always fit into 64 bits.
+/// The number of decimal digits that always fit into 64 bits.
 const DIGITS: usize = 18;
-/// The same for a binary amount, where each step of the suffix counts as three digits.
+/// The digit limit for an amount with a binary suffix, where each step of the suffix counts as
+/// three digits.
 const BINARY_DIGITS: usize = 14;
 
 #[derive(Clone, Copy, Debug)]
@@ -63,15 +64,16 @@ impl Amount {
         }
     }
 
-    /// The parser caps an amount at the largest integer, so that value stands for all larger
-    /// amounts.
+    /// Returns the amount if Kubernetes treats it as an integer. The parser caps amounts at
+    /// `i64::MAX`, so that value stands for all larger amounts and is excluded.
     pub(crate) fn integer(self) -> Option<i64> {
         Some(self.value.units()).filter(|units| {
             !self.is_long && self.exponent >= 0 && units.unsigned_abs() < i64::MAX.unsigned_abs()
         })
     }
 
-    /// The digits times the power of ten. Both are rounded first, so `700m` is not 0.7.
+    /// Multiplies the digits by the power of ten. Both are rounded first, so `700m` is not exactly
+    /// 0.7.
     pub(crate) fn approximate(self) -> f64 {
         let power = 10_i64.pow(self.exponent.unsigned_abs()) as f64;
         self.digits() as f64
@@ -94,7 +96,8 @@ impl Amount {
         self.value.nanos() / 10_i128.pow(self.exponent.abs_diff(NANO))
     }
 
-    /// A sum has the finer exponent, but a short zero does not count.
+    /// Determines the representation of a sum or difference. It has the smaller exponent, except
+    /// that a zero in 64-bit form is ignored.
     fn combined(self, other: Self, value: Quantity) -> Self {
         let is_long = self.is_long || other.is_long;
         let exponent = match (is_long, self.value.is_zero(), other.value.is_zero()) {

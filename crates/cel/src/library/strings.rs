@@ -1,4 +1,4 @@
-//! Strings and regular expressions. An index counts code points.
+//! String and regular expression functions. Indexes count code points.
 
 use regex::Regex;
 
@@ -30,7 +30,7 @@ functions! { m;
     }
     "indexOf", SEARCH, Traverse {
         [Str(text), Str(part)] => index(text, text.find(part)),
-        // Kubernetes 1.34 finds the empty string at every offset, also outside the text.
+        // Kubernetes 1.34 finds the empty string at every offset, even beyond the end.
         [Str(_), Str(""), Int(from)] => Int(from),
         [Str(text), Str(_), Int(from)] if from > Str(text).size() as i64 => Int(-1),
         [Str(text), Str(part), Int(from)] => {
@@ -57,8 +57,8 @@ functions! { m;
     }
     "split", "string.(string) list(string); string.(string, int) list(string)", Split {
         [Str(text), Str(separator), ref count @ ..] => {
-            // Rust also finds the empty separator before the first character and after the last; Go
-            // does not.
+            // Unlike Go, Rust also matches an empty separator before the first character and after
+            // the last.
             let parts = text.splitn(limit(count)?.saturating_add(usize::from(separator.is_empty())), separator);
             let parts = parts.skip(usize::from(separator.is_empty())).filter(|part| !part.is_empty() || !separator.is_empty());
             m.list(&m.gather(&mut parts.map(|part| Ok(Str(part))))?)?
@@ -80,7 +80,7 @@ functions! { m;
     }
     "findAll", "string.(string) list(string); string.(string, int) list(string)", Match {
         [Str(text), pattern, ref count @ ..] => search(m, text, pattern, &|regex| {
-            // Each search may read to the end of the text.
+            // Each search may read to the end of the string.
             let all = regex.find_iter(text).take(limit(count)?);
             let mut all = all.map(|found| m.work(Str(&text[found.start()..]).steps()).map(|()| Str(found.as_str())));
             m.list(&m.gather(&mut all)?)
@@ -88,7 +88,7 @@ functions! { m;
     }
 }
 
-/// The byte at which the code point of an index starts. The index may be the length.
+/// Converts a code point index to a byte offset. The index may equal the length.
 fn offset<'a>(m: &Meter<'a>, text: &str, index: i64) -> Outcome<'a, usize> {
     let mut starts = text.char_indices().map(|(at, _)| at).chain([text.len()]);
     usize::try_from(index)
@@ -101,7 +101,7 @@ fn index(text: &str, offset: Option<usize>) -> Val<'static> {
     Int(offset.map_or(-1, |offset| text[..offset].chars().count() as i64))
 }
 
-/// An optional last argument that limits a count. A negative one is no limit.
+/// Reads an optional last argument that limits a count. A negative value means no limit.
 fn limit(argument: &[Val<'_>]) -> Outcome<'static, usize> {
     match *argument {
         [] => Ok(usize::MAX),
@@ -144,8 +144,8 @@ fn search<'a>(
     let pattern = match pattern {
         Val::Pattern(pattern) => pattern,
         Str(source) => {
-            // A pattern that is no constant compiles at each call: a step is a few dozen
-            // nanoseconds of that.
+            // A pattern that is not constant is compiled on every call. One step corresponds to a
+            // few dozen nanoseconds of compiling.
             m.work(500 + crate::pattern::weight_of_text(source).saturating_mul(16))?;
             computed =
                 Pattern::new(source).map_err(|message| fault!(m, "Illegal regex: {message}"))?;

@@ -1,4 +1,4 @@
-//! Timestamps and durations. Time zones come from a database inside the program, so that all
+//! Timestamps and durations. The time zone database is compiled into the binary, so that all
 //! members agree.
 
 use jiff::SignedDuration;
@@ -10,7 +10,7 @@ use crate::value::Val::{self, Duration, Int, Str, Timestamp};
 
 pub(super) const EPOCH: DateTime = DateTime::constant(1970, 1, 1, 0, 0, 0, 0);
 pub(super) const EARLIEST: DateTime = DateTime::constant(1, 1, 1, 0, 0, 0, 0);
-/// In nanoseconds.
+/// One second in nanoseconds.
 pub(super) const SECOND: i64 = 1_000_000_000;
 const HOUR: i64 = 3600 * SECOND;
 const OVERFLOW: Fault<'static> = Fault::Failed("timestamp overflow");
@@ -46,7 +46,7 @@ functions! { m;
 }
 
 fn local<'a>(m: &Meter<'a>, at: DateTime, zone: &[Val<'a>]) -> Outcome<'a, DateTime> {
-    /// The steps that it takes to read a zone's rules.
+    /// The number of steps charged for loading a zone's rules.
     const ZONE_STEPS: usize = 1000;
     let name = match *zone {
         [] | [Str("")] => return Ok(at),
@@ -63,7 +63,7 @@ fn local<'a>(m: &Meter<'a>, at: DateTime, zone: &[Val<'a>]) -> Outcome<'a, DateT
         .to_datetime(jiff::Timestamp::from_duration(at.duration_since(EPOCH)).or(Err(OVERFLOW))?))
 }
 
-/// `+01:30`.
+/// Parses a UTC offset such as `+01:30`.
 fn offset(text: &str) -> Option<SignedDuration> {
     let (hours, minutes) = text.strip_prefix('-').unwrap_or(text).split_once(':')?;
     let minutes =
@@ -91,8 +91,8 @@ pub(super) fn shift(at: DateTime, offset: i16, nanos: i128) -> Outcome<'static> 
         .ok_or(OVERFLOW)
 }
 
-/// Whether a text has the layout, in which `0` is any digit. jiff alone accepts more forms than
-/// RFC 3339.
+/// Whether a string matches a layout in which `0` stands for any digit. jiff on its own accepts
+/// more forms than RFC 3339 does.
 fn has_layout(text: &str, layout: &str) -> bool {
     text.len() == layout.len()
         && text
@@ -105,24 +105,24 @@ pub(super) fn date(text: &str) -> Option<Date> {
     has_layout(text, "0000-00-00").then(|| text.parse().ok())?
 }
 
-/// A time in the form of RFC 3339.
+/// Parses an RFC 3339 time.
 pub(crate) fn timestamp(text: &str) -> Option<Val<'static>> {
     let (whole, rest) = text.split_at_checked(19)?;
     let zone = rest.strip_prefix('.').map_or(rest, |digits| {
         digits.trim_start_matches(|c: char| c.is_ascii_digit())
     });
     let offset = match zone {
-        // jiff reads a leap second, and Go does not.
+        // jiff accepts a leap second, but Go does not.
         _ if !has_layout(whole, "0000-00-00T00:00:00") || whole.ends_with("60") => return None,
         "Z" => SignedDuration::ZERO,
         _ => offset(zone).filter(|_| has_layout(zone, "+00:00") || has_layout(zone, "-00:00"))?,
     };
-    // Digits after the ninth do not count.
+    // Ignore fractional digits after the ninth.
     let local: DateTime = text[..(text.len() - zone.len()).min(29)].parse().ok()?;
     shift(local, offset.as_mins() as i16, -offset.as_nanos()).ok()
 }
 
-/// The form of RFC 3339, with an offset in minutes.
+/// Formats a time in RFC 3339. `offset` is in minutes.
 pub(super) fn text(at: DateTime, offset: i16) -> String {
     let sign = if offset < 0 { '-' } else { '+' };
     match at.checked_add(SignedDuration::from_mins(offset.into())) {
@@ -135,7 +135,7 @@ pub(super) fn text(at: DateTime, offset: i16) -> String {
     }
 }
 
-/// A string of the format `date` or `date-time`.
+/// Parses a string with the format `date` or `date-time`.
 pub(crate) fn schema_timestamp(text: &str) -> Option<Val<'static>> {
     timestamp(text)
         .or_else(|| date(text).map(|date| Timestamp(date.into(), 0)))
@@ -158,9 +158,10 @@ fn split_while(text: &str, belongs: fn(char) -> bool) -> (&str, &str) {
     text.split_at(text.find(|c| !belongs(c)).unwrap_or(text.len()))
 }
 
-/// The nanoseconds of a duration in Go's form, such as `-1h2.5m`.
+/// Parses a duration in Go's syntax, such as `-1h2.5m`, into nanoseconds.
 pub(crate) fn duration(text: &str) -> Option<i64> {
     let mut rest = text.strip_prefix(['+', '-']).unwrap_or(text);
+    // A bare `0` is the only duration without a unit. The empty string fails to parse.
     if matches!(rest, "" | "0") {
         return rest.parse().ok();
     }
@@ -181,7 +182,8 @@ pub(crate) fn duration(text: &str) -> Option<i64> {
     i64::try_from(if text.starts_with('-') { -total } else { total }).ok()
 }
 
-/// A string of the format `duration`, which also knows days, weeks and words: `2 days`.
+/// Parses a string with the format `duration`, which also allows days, weeks and words, as in
+/// `2 days`.
 pub(crate) fn schema_duration(text: &str) -> Option<i64> {
     const WORDS: [(&str, i64); 8] = [
         ("nano", 1),

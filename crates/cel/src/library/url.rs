@@ -1,7 +1,7 @@
-//! URLs as Go's `net/url` reads them: an absolute URL or an absolute path.
+//! Parses absolute URLs and absolute paths like Go's `net/url`.
 //!
-//! The `url` crate follows the browsers' standard. It drops default ports, rewrites hosts and
-//! paths, and refuses a bare path.
+//! The `url` crate is unsuitable because it follows the browser standard. It drops default ports,
+//! rewrites hosts and paths, and rejects a bare path.
 
 use std::collections::BTreeMap;
 
@@ -15,11 +15,11 @@ use crate::value::Val::{self, Bool, Str};
 /// The parts of a URL as they were written.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(crate) struct Url<'a> {
-    /// The bytes of the whole text.
+    /// The length of the whole URL in bytes.
     pub(crate) length: usize,
     scheme: &'a str,
     after_scheme: &'a str,
-    /// With the port.
+    /// The host, including the port.
     host: &'a str,
     path: &'a str,
     query: &'a str,
@@ -41,13 +41,13 @@ functions! { m;
     "getQuery", "URL.() map(string, list(string))", Unit { [Val::Url(url)] => query(m, url.query)? }
 }
 
-/// Checks a text as Go's `ParseRequestURI` does, which knows no fragment.
+/// Validates a URL like Go's `ParseRequestURI`, which does not recognize fragments.
 pub(crate) fn check(text: &str) -> Result<(), String> {
     parse(text, false).map(drop)
 }
 
-/// `is_link` reads the text as Go's `Parse` does: `#` begins a fragment, and `//` a host even
-/// without a scheme.
+/// Parses a URL. With `is_link`, it behaves like Go's `Parse`: `#` starts a fragment, and `//`
+/// starts a host even without a scheme.
 fn parse(text: &str, is_link: bool) -> Result<Url<'_>, String> {
     parts(text, is_link).map_err(|reason| format!("parse {text:?}: {reason}"))
 }
@@ -127,6 +127,7 @@ fn parts(text: &str, is_link: bool) -> Result<Url<'_>, String> {
 }
 
 fn split_port(host: &str) -> (&str, &str) {
+    // A colon inside the brackets of an IPv6 address does not start a port.
     host.rsplit_once(':')
         .filter(|(_, port)| !port.contains(']'))
         .unwrap_or((host, ""))
@@ -136,7 +137,7 @@ fn decode(text: &str) -> Result<Vec<u8>, String> {
     percent::decode(text).map_err(|error| error.to_string())
 }
 
-/// The path as it was written if that is a valid encoding, and otherwise encoded anew.
+/// Returns the path as written if it is validly encoded, and re-encodes it otherwise.
 fn escaped(path: &str) -> String {
     if path.chars().all(|c| is_among(c, "-_.~$&+,/:;=@!'()*[]%")) {
         return path.to_owned();
@@ -146,6 +147,7 @@ fn escaped(path: &str) -> String {
 
 fn query<'a>(m: &Meter<'a>, query: &str) -> Outcome<'a> {
     let mut by_key: BTreeMap<&str, Vec<Val<'a>>> = BTreeMap::new();
+    // As in Go, skip pairs that contain a semicolon or an invalid escape.
     for pair in query
         .replace('+', " ")
         .split('&')

@@ -12,10 +12,10 @@ use serde_json::Value;
 use super::{Kind, ListOf, Type};
 use crate::parse::is_reserved;
 
-/// The bytes of a request at most. Kubernetes derives a bound from this number where a schema has
-/// none.
+/// The maximum size of a request in bytes. Kubernetes derives a size limit from this number if a
+/// schema has none.
 const REQUEST_MAX: u64 = 3 << 20;
-/// The bytes between the quotes or brackets of the largest value.
+/// The maximum number of bytes between a value's quotes or brackets.
 const CONTENT_MAX: u64 = REQUEST_MAX - 2;
 const UNBOUNDED_STRING: Type = Type {
     kind: Kind::String,
@@ -27,8 +27,8 @@ impl Type {
     /// The type of a structural OpenAPI v3 schema, or `None` if the schema gives CEL no type.
     ///
     /// `is_resource` adds `apiVersion`, `kind`, `metadata.name` and `metadata.generateName`, as
-    /// `x-kubernetes-embedded-resource` does. [`Type::property`] and [`Type::element`] give the
-    /// types of nested schemas without further memory.
+    /// `x-kubernetes-embedded-resource` does. [`Type::property`] and [`Type::element`] return the
+    /// types of nested schemas without allocating.
     pub fn of_schema(schema: &Value, is_resource: bool) -> Option<Self> {
         let bound = |name: &str| schema[name].as_i64().map(|bound| bound.max(0) as u64);
         // `maxLength` counts code points of up to four bytes.
@@ -59,6 +59,8 @@ impl Type {
             }
             ("array", _) => {
                 let item = Self::of_schema(&schema["items"], false)?;
+                // Without `maxItems`, assume that the smallest items, each with a comma, fill a
+                // whole request.
                 let size_max = bound("maxItems").unwrap_or(CONTENT_MAX / (item.json_min + 1));
                 let keys = matches!(
                     schema["x-kubernetes-list-type"].as_str(),
@@ -91,8 +93,8 @@ impl Type {
         })
     }
 
-    /// How many values of this type fit into one request. A rule below an unbounded list or map may
-    /// run that often.
+    /// How many values of this type fit into one request. A rule inside an unlimited list or map
+    /// may run that many times.
     pub fn cardinality_max(&self) -> u64 {
         REQUEST_MAX / (self.json_min + 1)
     }
@@ -113,6 +115,7 @@ fn object(schema: &Value, is_resource: bool) -> Type {
     let mut required: Vec<&str> = texts(schema, "required").collect();
     required.sort_unstable();
     required.dedup();
+    // A field with a default can be left out of a request, so it does not add to the minimum size.
     for name in required
         .into_iter()
         .filter(|name| schema["properties"][name]["default"].is_null())
@@ -147,8 +150,8 @@ impl Type {
     }
 }
 
-/// The name in JSON of the property that an expression calls `escaped`: `x__dash__y` is `x-y`, and
-/// `__if__` is `if`.
+/// Converts an escaped property name in an expression to its JSON name: `x__dash__y` becomes `x-y`,
+/// and `__if__` becomes `if`.
 pub(crate) fn unescape(escaped: &str) -> Cow<'_, str> {
     const ESCAPES: [(&str, &str); 4] = [
         ("__underscores__", "__"),

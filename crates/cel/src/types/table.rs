@@ -1,4 +1,4 @@
-//! Types from the schema table of the built-in kinds, for the type check of a policy.
+//! Types from the schema table of the built-in kinds, for type-checking policies.
 
 use std::collections::BTreeMap;
 
@@ -7,8 +7,8 @@ use coracle_api::schema::{Schema, Shape, TypeId};
 use super::{Kind, Type};
 
 impl Type {
-    /// The type of a row of a schema table. It has no bounds, so cost estimates over it mean
-    /// nothing.
+    /// Converts a type from a schema table. It has no size limits, so cost estimates for it are
+    /// meaningless.
     pub fn of_table(schema: &Schema, id: TypeId) -> Self {
         of_shape(schema, &Shape::Object(id), &mut BTreeMap::new())
     }
@@ -26,7 +26,8 @@ fn of_shape(schema: &Schema, shape: &Shape, known: &mut BTreeMap<TypeId, Type>) 
         Shape::Map(value) => Type::map(Type::STRING, of_shape(schema, value, known)),
         Shape::Object(id) => {
             if !known.contains_key(id) {
-                // A type that contains itself is `dyn` from its second level on.
+                // Insert a placeholder first, so that a recursive type becomes `dyn` at its second
+                // level.
                 known.insert(*id, Type::DYN);
                 let row = schema.get(*id);
                 let fields = row

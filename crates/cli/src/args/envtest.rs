@@ -1,4 +1,4 @@
-//! The arguments of `coracle envtest`, and of the programs in its folder.
+//! The arguments of `coracle envtest` and of the stand-in executables that it creates.
 
 use std::path::PathBuf;
 
@@ -6,7 +6,7 @@ use clap::{Args, ValueEnum};
 
 #[derive(Debug, Args)]
 pub(crate) struct Envtest {
-    /// The folder, which is created if needed
+    /// The directory, which is created if needed
     pub(crate) folder: PathBuf,
     #[command(flatten)]
     pub(crate) options: Options,
@@ -14,14 +14,13 @@ pub(crate) struct Envtest {
 
 #[derive(Debug, Default, Args)]
 pub(crate) struct Options {
-    /// Run the controllers and the scheduler, which envtest lacks
+    /// Also run the controllers and the scheduler, which envtest normally lacks
     #[arg(long)]
     pub(crate) controllers: bool,
     /// Add fake nodes, which report their pods as running but run nothing
     #[arg(long, value_name = "N", requires = "controllers")]
     pub(crate) fake_nodes: Option<usize>,
-    /// Ignore this flag of etcd or kube-apiserver, such as feature-gates; may be given several
-    /// times
+    /// Ignore this etcd or kube-apiserver flag, such as feature-gates. Can be repeated
     #[arg(long, value_name = "NAME")]
     pub(crate) ignore_flag: Vec<String>,
 }

@@ -1,5 +1,5 @@
-//! The arguments of the commands that explain a cluster, run a program in it, and keep it on a
-//! machine.
+//! The arguments of the commands that inspect a cluster, run a program in it, and install it as a
+//! service.
 
 use std::net::{Ipv4Addr, SocketAddr};
 
@@ -7,7 +7,7 @@ use clap::{Args, Subcommand, ValueEnum};
 
 use super::Which;
 
-/// A form of output for programs.
+/// A machine-readable output format.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub(crate) enum Output {
     Json,
@@ -16,10 +16,10 @@ pub(crate) enum Output {
 
 #[derive(Debug, Args)]
 pub(crate) struct Status {
-    /// Show the pods and Services of this namespace only
+    /// Only show pods and Services in this namespace
     #[arg(short, long)]
     pub(crate) namespace: Option<String>,
-    /// Print the answer as JSON or YAML
+    /// Print the result as JSON or YAML
     #[arg(short, long, value_name = "FORMAT")]
     pub(crate) output: Option<Output>,
     #[command(flatten)]
@@ -28,14 +28,13 @@ pub(crate) struct Status {
 
 #[derive(Debug, Args)]
 pub(crate) struct Why {
-    /// KIND/NAME or KIND NAME, with the kinds as kubectl names them; a name alone may be of any
-    /// kind
+    /// KIND/NAME or KIND NAME, using the same kinds as kubectl. A bare name matches any kind
     #[arg(value_name = "OBJECT", required = true, num_args = 1..=2)]
     pub(crate) object: Vec<String>,
     /// The namespace
     #[arg(short, long, default_value = "default")]
     pub(crate) namespace: String,
-    /// Print the answer as JSON or YAML
+    /// Print the result as JSON or YAML
     #[arg(short, long, value_name = "FORMAT")]
     pub(crate) output: Option<Output>,
     #[command(flatten)]
@@ -44,9 +43,9 @@ pub(crate) struct Why {
 
 #[derive(Debug, Args)]
 pub(crate) struct Call {
-    /// KIND/NAME of a Service, a pod or a workload; a name alone is a pod
+    /// KIND/NAME of a Service, pod or workload. A bare name refers to a pod
     pub(crate) object: String,
-    /// The function and its arguments in wasmtime's WAVE notation, as in 'quote("A7", 3)'
+    /// The function and its arguments in wasmtime's WAVE notation, such as 'quote("A7", 3)'
     #[arg(value_name = "CALL")]
     pub(crate) invocation: String,
     /// The container, if the pod has several components that export functions
@@ -64,29 +63,29 @@ pub(crate) struct Run {
     /// A .wasm or .wat file, the spin.toml of a built application, or the name of an image
     #[arg(value_name = "FILE|IMAGE")]
     pub(crate) source: String,
-    /// The arguments of the program
+    /// Arguments to pass to the program
     #[arg(last = true)]
     pub(crate) arguments: Vec<String>,
-    /// The name of the Deployment and the Service; by default that of the file, application or
+    /// The name of the Deployment and Service. Defaults to the name of the file, application or
     /// image
     #[arg(long)]
     pub(crate) name: Option<String>,
     /// The TCP port that the program listens on
     #[arg(short, long, default_value_t = 8080, value_parser = clap::value_parser!(u16).range(1..))]
     pub(crate) port: u16,
-    /// The program listens on no port: create no Service and no probe
+    /// Do not create a Service or a probe, for a program that listens on no port
     #[arg(long, conflicts_with = "port")]
     pub(crate) no_service: bool,
-    /// How many pods run the program
+    /// The number of pods to run
     #[arg(long, value_name = "N", default_value_t = 1)]
     pub(crate) replicas: u16,
-    /// A variable of the program's environment; may be given several times
+    /// Set an environment variable for the program. Can be repeated
     #[arg(short, long, value_name = "NAME=VALUE", value_parser = variable)]
     pub(crate) env: Vec<(String, String)>,
     /// The namespace
     #[arg(short, long, default_value = "default")]
     pub(crate) namespace: String,
-    /// Print the manifest and change nothing
+    /// Print the manifest instead of applying it
     #[arg(short, long, value_name = "FORMAT")]
     pub(crate) output: Option<Output>,
     #[command(flatten)]
@@ -95,13 +94,13 @@ pub(crate) struct Run {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Service {
-    /// Install and start a service under systemd, launchd or Windows' login: for the system as
-    /// root, otherwise for this user
+    /// Install and start a service with systemd, launchd or at Windows login. It is system-wide
+    /// when run as root, and per-user otherwise
     Install {
-        /// Print the unit and change nothing
+        /// Print the unit instead of installing it
         #[arg(long)]
         print: bool,
-        /// The options of `coracle up`; without any, an installed unit keeps its options
+        /// Options for `coracle up`. If none are given, an installed unit keeps its current options
         #[arg(
             value_name = "UP OPTIONS",
             trailing_var_arg = true,
@@ -109,9 +108,9 @@ pub(crate) enum Service {
         )]
         options: Vec<String>,
     },
-    /// Stop the service and remove its unit; the cluster's data stays
+    /// Stop the service and remove its unit, but keep the cluster's data
     Uninstall,
-    /// Show whether the service runs, and with which options
+    /// Show whether the service is running, and with which options
     Status,
     /// Run the installed member, and restart it after a failure
     #[cfg(windows)]
@@ -125,12 +124,12 @@ pub(crate) struct Background {
     /// Run in the background, and return when the cluster is up
     #[arg(short, long)]
     pub(crate) detach: bool,
-    /// This process is the one in the background: `--detach` or a service manager started it
+    /// Marks the background process that `--detach` or a service manager started
     #[arg(long, hide = true)]
     pub(crate) unattended: bool,
 }
 
-/// A shell with completion.
+/// A shell that completion scripts are available for.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub(crate) enum Shell {
     Bash,
@@ -144,8 +143,8 @@ fn variable(text: &str) -> Result<(String, String), &'static str> {
         .ok_or("write NAME=VALUE")
 }
 
-/// An address to listen at. A port alone stays on this machine: opening the cluster to a network
-/// takes an explicit address.
+/// Parses a listen address. A bare port binds to localhost, so that exposing the cluster to a
+/// network requires an explicit address.
 pub(super) fn listen(text: &str) -> Result<SocketAddr, &'static str> {
     let local = text
         .strip_prefix("localhost:")

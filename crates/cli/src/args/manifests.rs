@@ -1,4 +1,4 @@
-//! The arguments of the commands that send manifests, and of the one that prepares curl for that.
+//! The arguments of `coracle apply`, `coracle delete` and `coracle credentials`.
 
 use std::path::PathBuf;
 
@@ -8,18 +8,18 @@ use super::{Which, seconds};
 
 #[derive(Debug, Args)]
 pub(crate) struct Files {
-    /// A manifest, a folder of *.yaml, *.yml and *.json, or - for the standard input; may be given
-    /// several times
+    /// A manifest, a directory of *.yaml, *.yml and *.json files, or - for stdin. Can be repeated
     #[arg(short = 'f', long = "filename", value_name = "PATH", required = true)]
     pub(crate) paths: Vec<PathBuf>,
-    /// The namespace of objects that state none, instead of `default`; an object in another one is
-    /// refused
+    /// The namespace for objects that do not specify one, instead of `default`. Objects in other
+    /// namespaces are rejected
     #[arg(short, long)]
     pub(crate) namespace: Option<String>,
-    /// Check the objects on the server, and change nothing
+    /// Validate the objects on the server without changing anything
     #[arg(long)]
     pub(crate) dry_run: bool,
-    /// Wait until the objects are ready or gone: up to 1h, and 5m without a time
+    /// Wait until the objects are ready or deleted, for up to 1h. The timeout is 5m if TIME is
+    /// omitted
     #[arg(long, value_name = "TIME", num_args = 0..=1, default_missing_value = "5m", value_parser = seconds, conflicts_with = "dry_run")]
     pub(crate) wait: Option<u64>,
     #[command(flatten)]
@@ -28,17 +28,18 @@ pub(crate) struct Files {
 
 #[derive(Debug, Args)]
 pub(crate) struct Apply {
-    /// The owner of the applied fields; only the default one takes over from kubectl
+    /// The manager that owns the applied fields. Only the default manager takes over fields from
+    /// kubectl
     #[arg(long, value_name = "NAME", default_value = "coracle")]
     pub(crate) field_manager: String,
     /// Take over fields that another manager has set to other values
     #[arg(long)]
     pub(crate) force_conflicts: bool,
-    /// Delete the members of the ApplySet that the manifests no longer have
+    /// Delete objects in the ApplySet that are no longer in the manifests
     #[arg(long, requires = "applyset")]
     pub(crate) prune: bool,
-    /// The object that records the ApplySet: a Secret's name, or RESOURCE/NAME; a namespaced one
-    /// needs -n
+    /// The ApplySet's parent object: a Secret name or RESOURCE/NAME. A namespaced parent requires
+    /// -n
     #[arg(long, value_name = "PARENT", requires = "prune")]
     pub(crate) applyset: Option<String>,
     #[command(flatten)]
@@ -47,11 +48,11 @@ pub(crate) struct Apply {
 
 #[derive(Debug, Args)]
 pub(crate) struct Credentials {
-    /// How long the token is valid: 10m to 24h
+    /// How long the token is valid, from 10m to 24h
     #[arg(long, value_name = "TIME", default_value = "1h", value_parser = seconds)]
     pub(crate) ttl: u64,
-    /// The token has the rights of this account. By default the command creates
-    /// kube-system/coracle-admin, which may do everything
+    /// The ServiceAccount to issue the token for. By default, the command creates
+    /// kube-system/coracle-admin, which has full access
     #[arg(long, value_name = "NAMESPACE/NAME")]
     pub(crate) service_account: Option<String>,
     #[command(flatten)]

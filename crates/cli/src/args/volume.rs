@@ -8,33 +8,33 @@ use super::{BackupKey, Which};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Volume {
-    /// Move the files of a claim to another node
+    /// Move a claim's files to another node
     ///
     /// The new node stops the claim's pods, copies the files and verifies them. Only then does the
-    /// old node delete its folder. The cluster carries the move out, so it goes on if this command
-    /// ends.
+    /// old node delete its directory. The cluster performs the move, so it continues even if you
+    /// interrupt this command.
     Move {
-        /// The new node
+        /// The node to move the files to
         #[arg(long, value_name = "NODE")]
         to: String,
-        /// Also delete pods that no controller creates again
+        /// Also delete pods that no controller would recreate
         #[arg(long)]
         force: bool,
         #[command(flatten)]
         claim: Claim,
     },
-    /// Replace the files of a claim by those in a backup
+    /// Replace a claim's files with those from a backup
     ///
-    /// The command creates the claim if it is gone. The node verifies the files, and then stops the
-    /// claim's pods. It deletes no files.
+    /// The claim is recreated if it no longer exists. The node verifies the files before it stops
+    /// the claim's pods, and does not delete any files.
     Restore {
-        /// The backup
+        /// The backup file
         #[arg(long, value_name = "FILE")]
         from: PathBuf,
-        /// The node for the files; by default the claim's present node
+        /// The node to restore the files to. Defaults to the claim's current node
         #[arg(long, value_name = "NODE")]
         to: Option<String>,
-        /// Also delete pods that no controller creates again
+        /// Also delete pods that no controller would recreate
         #[arg(long)]
         force: bool,
         #[command(flatten)]
@@ -42,20 +42,20 @@ pub(crate) enum Volume {
         #[command(flatten)]
         claim: Claim,
     },
-    /// Cancel the move or the restore of a claim, so that its pods start again
+    /// Cancel a claim's move or restore, so that its pods start again
     Cancel {
         #[command(flatten)]
         claim: Claim,
     },
 }
 
-/// Which claim a command is about.
+/// The arguments that select a claim.
 #[derive(Debug, Args)]
 pub(crate) struct Claim {
     /// The name of the PersistentVolumeClaim
     #[arg(value_name = "CLAIM")]
     pub(crate) name: String,
-    /// Its namespace
+    /// The claim's namespace
     #[arg(short, long, default_value = "default")]
     pub(crate) namespace: String,
     #[command(flatten)]

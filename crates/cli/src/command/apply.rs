@@ -1,4 +1,4 @@
-//! `coracle apply` and `coracle delete`: the server does the work, and this side knows the files.
+//! `coracle apply` and `coracle delete`. The CLI reads the files, and the server does the rest.
 
 use std::time::Duration;
 

@@ -1,5 +1,4 @@
-//! The lists of claims that a command prints before it destroys their files or puts them out of
-//! reach.
+//! Lists the affected claims before a command destroys their files or makes them unreachable.
 
 use std::fmt::Display;
 use std::time::Duration;
@@ -11,11 +10,11 @@ use serde_json::Value;
 use crate::connection::Connection;
 use crate::terminal::note;
 
-/// How long a command waits for a list. A cluster without a majority must still be stopped.
+/// How long a command waits for a list. It must be possible to stop a cluster that has lost quorum.
 const LIST_WAIT: Duration = Duration::from_secs(5);
 
-/// Prints a heading and its items on standard error, unless there is no item. Returns whether it
-/// printed.
+/// Prints a heading and its items to stderr, unless there are no items. Returns whether it printed
+/// anything.
 pub(super) fn warn(heading: &str, items: &[impl Display]) -> bool {
     if !items.is_empty() {
         note(heading);
@@ -26,7 +25,7 @@ pub(super) fn warn(heading: &str, items: &[impl Display]) -> bool {
     !items.is_empty()
 }
 
-/// The items of a list. A failure becomes a note, because the list only informs.
+/// Fetches the items of a list. The list is only informational, so a failure just prints a note.
 pub(super) async fn items(connection: &Connection, path: &str, what: &str) -> Vec<Value> {
     let list: Result<Value> = async {
         tokio::time::timeout(LIST_WAIT, connection.get(path))
@@ -45,7 +44,7 @@ pub(super) async fn items(connection: &Connection, path: &str, what: &str) -> Ve
     }
 }
 
-/// `NAMESPACE/NAME` of the claims of local volumes: on one node, or on all.
+/// Returns `NAMESPACE/NAME` for each claim with a local volume, on one node or on all.
 pub(super) async fn local(connection: &Connection, node: Option<&str>) -> Vec<String> {
     let volumes = items(connection, "/api/v1/persistentvolumes", "claims").await;
     let is_there = |volume: &&Value| {
@@ -62,7 +61,7 @@ pub(super) async fn local(connection: &Connection, node: Option<&str>) -> Vec<St
     claims
 }
 
-/// `NAMESPACE/NAME` of a reference or of an object's metadata.
+/// Returns `NAMESPACE/NAME` for an object reference or an object's metadata.
 pub(super) fn name(of: &Value) -> Option<String> {
     Some(format!(
         "{}/{}",

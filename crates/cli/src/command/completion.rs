@@ -1,7 +1,7 @@
-//! `coracle completion` and `coracle man`: files that are generated from the command line.
+//! `coracle completion` and `coracle man`, which generate files from the CLI's definition.
 //!
-//! `clap_complete` knows commands and options. A few lines in each script ask the hidden command
-//! `names` for the names in a cluster first.
+//! `clap_complete` only completes commands and options. A few extra lines in each script first ask
+//! the hidden `names` command for the names of things in the cluster.
 
 use std::path::Path;
 use std::time::Duration;
@@ -18,15 +18,14 @@ use crate::connection::{self, encode};
 use crate::help;
 use crate::terminal::say;
 
-/// Stands for the word under the cursor: the parser shows which argument that is.
+/// A placeholder for the word under the cursor. Parsing the line reveals which argument that is.
 const CURSOR: &str = "\u{1}";
 /// How long a key press waits for the cluster.
 const WAIT: Duration = Duration::from_secs(3);
 
 /// The first line of the generated function in bash and zsh.
 const FUNCTION: &str = "_coracle() {\n";
-/// bash splits words at colons, which the names of images have. So the script splits the line
-/// itself.
+/// bash splits words at colons, which occur in image names, so the script splits the line itself.
 const BASH: &str = r#"    local line="${COMP_LINE:0:COMP_POINT}" before
     local typed="${line##* }"
     read -ra before <<<"${line% *}"
@@ -82,7 +81,7 @@ pub(crate) fn man(folder: &Path) -> Result<()> {
     written.with_context(|| format!("cannot write to {}", folder.display()))
 }
 
-/// A list in the cluster.
+/// A list in the cluster that supplies completions.
 struct Source {
     which: Which,
     path: String,
@@ -92,7 +91,7 @@ struct Source {
     prefix: String,
 }
 
-/// Prints the names that continue the last word of a command line.
+/// Prints the names that complete the last word of a command line.
 pub(crate) async fn names(words: &[String]) -> Result<()> {
     let Some((typed, before)) = words
         .split_last()
@@ -119,7 +118,7 @@ pub(crate) async fn names(words: &[String]) -> Result<()> {
         .into_iter()
         .flatten();
     let names = items.filter_map(|item| Some(format!("{prefix}{}", item.pointer(name)?.as_str()?)));
-    // bash puts a name on the command line without quotes.
+    // bash inserts completions unquoted, so skip names with special characters.
     let is_plain = |name: &str| {
         name.chars()
             .all(|c| c.is_ascii_alphanumeric() || "-._/:@".contains(c))

@@ -1,5 +1,5 @@
-//! `coracle credentials`: what curl needs, as variables of a shell. The token is a
-//! ServiceAccount's, so it expires and can be revoked.
+//! `coracle credentials`: prints shell variables for use with curl. The token belongs to a
+//! ServiceAccount, so it expires and can be revoked.
 
 use anyhow::{Context as _, Result, bail};
 use coracle::{ApplyOptions, Manifest, program};
@@ -13,7 +13,8 @@ use crate::kubeconfig;
 use crate::manifest::fingerprint;
 use crate::terminal::{note, say};
 
-/// The life of a token in seconds. The API server signs none for less than ten minutes.
+/// The allowed token lifetime, in seconds. The API server does not sign tokens for less than ten
+/// minutes.
 const SECONDS: std::ops::RangeInclusive<u64> = 600..=24 * 3600;
 const ADMIN: &str = "kube-system/coracle-admin";
 const ADMIN_MANIFEST: &str = "
@@ -55,7 +56,7 @@ pub(crate) async fn run(asked: Credentials) -> Result<()> {
     let token = answer["status"]["token"]
         .as_str()
         .context("the answer has no token")?;
-    // curl reads an authority only from a file.
+    // curl can only read a CA certificate from a file.
     let keys = connection::key_dir()
         .context("this user has no configuration directory for the authority's file")?;
     let file = keys.with_file_name(format!(
@@ -76,6 +77,7 @@ pub(crate) async fn run(asked: Credentials) -> Result<()> {
     let until = answer["status"]["expirationTimestamp"]
         .as_str()
         .unwrap_or_default();
+    // This goes to stderr, because the shell evaluates stdout.
     note(&format!(
         "The token acts as the ServiceAccount {account} until {until}."
     ));

@@ -1,4 +1,4 @@
-//! `coracle dashboard`: a one-time link to the page in the browser.
+//! `coracle dashboard`: opens a one-time link to the dashboard.
 
 use std::io::IsTerminal as _;
 use std::process::{Command, Stdio};
@@ -14,13 +14,13 @@ use crate::terminal::{note, say};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Dashboard {
-    /// Print the link, and open no browser
+    /// Print the link instead of opening a browser
     #[arg(long)]
     print: bool,
-    /// The namespace that the page shows first, instead of all
+    /// The namespace to show first. Defaults to all namespaces
     #[arg(short, long, value_name = "NAME")]
     namespace: Option<String>,
-    /// How long the session lasts
+    /// How many hours the session lasts
     #[arg(long, value_name = "N", default_value_t = 8, value_parser = clap::value_parser!(u64).range(1..=24))]
     hours: u64,
     #[command(flatten)]
@@ -28,6 +28,7 @@ pub(crate) struct Dashboard {
 }
 
 pub(crate) async fn run(dashboard: Dashboard) -> Result<()> {
+    // The namespace is appended to the link without escaping.
     let is_name = |name: &str| {
         name.bytes()
             .all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
@@ -70,7 +71,7 @@ pub(crate) async fn run(dashboard: Dashboard) -> Result<()> {
     Ok(())
 }
 
-/// Connects as the kubeconfig's user, which may have a certificate of `coracle user add` instead of
+/// Connects as the kubeconfig's user, who may have a certificate from `coracle user add` instead of
 /// a token.
 async fn connect(which: &Which) -> Result<Connection> {
     if which.data_dir.is_none()
@@ -83,7 +84,7 @@ async fn connect(which: &Which) -> Result<Connection> {
     connection::connect(which).await
 }
 
-/// Hands the link to the desktop's browser; false without a desktop.
+/// Opens the link in the desktop's browser. Returns `false` if that is not possible.
 fn open(link: &str) -> bool {
     let program = match std::env::consts::OS {
         "macos" => "open",
@@ -96,7 +97,7 @@ fn open(link: &str) -> bool {
         }
         _ => return false,
     };
-    // `cmd /c start` would take the `&` of a link for the start of a command.
+    // `cmd /c start` would treat the `&` in a link as a command separator.
     let handler = cfg!(windows).then_some("url.dll,FileProtocolHandler");
     Command::new(program)
         .args(handler)

@@ -1,5 +1,5 @@
-//! `coracle down`: stop the cluster, take its context out of the kubeconfig, and delete its data
-//! when that is asked for.
+//! `coracle down`: stops the cluster, removes its context from the kubeconfig, and optionally
+//! deletes its data.
 
 mod resolve;
 
@@ -36,6 +36,7 @@ pub(crate) async fn run(down: Down) -> Result<()> {
     let doomed = data_dir
         .as_deref()
         .filter(|directory| down.delete_data && directory.exists());
+    // Ask before stopping, so that declining leaves the cluster running.
     if let Some(directory) = doomed {
         claims::warn(
             "Deleting the data destroys the files of these claims:",
@@ -74,11 +75,11 @@ pub(crate) async fn run(down: Down) -> Result<()> {
     }
 }
 
-/// Stops a process, and waits for its cleanup where its data directory shows that.
+/// Stops a process. If it has a data directory, also waits for it to finish cleaning up.
 pub(super) async fn stop(entry: &Entry, data_dir: Option<&Path>) -> Result<()> {
     let connection = Connection::to(entry)?;
     if let Some(directory) = data_dir.filter(|directory| server_file::read(directory).is_some()) {
-        // A silent member may be stopping, or only slow.
+        // An unresponsive member may be shutting down, or may just be slow.
         if server_file::running(directory).await?.is_none() {
             return Ok(());
         }
@@ -103,18 +104,19 @@ async fn until_gone(connection: &Connection) -> Result<()> {
         .context("the cluster still answers after the request to stop")
 }
 
-/// Deletes a data directory and its keys, and nothing that is not one.
+/// Deletes a data directory and its keys. Fails if the path is not a data directory.
 async fn delete(directory: &Path) -> Result<()> {
     let mut left = 50;
     #[cfg(target_os = "linux")]
     let mut asked = false;
-    // The process that held it may still be writing its last bytes.
+    // Retry, because the process that held the directory may still be writing to it.
     while let Err(error) = coracle::delete_data(directory) {
         left -= 1;
         if left == 0 || error.kind() == coracle::ErrorKind::Invalid {
             return Err(error.into());
         }
-        // A killed cluster has left its containers' files, which belong to other users.
+        // A killed cluster leaves its containers' files behind. They belong to other users, so
+        // Docker has to delete them.
         #[cfg(target_os = "linux")]
         if !asked
             && let Some(socket) = super::up::docker_socket(&crate::args::Docker::Auto)

@@ -1,8 +1,8 @@
-//! `coracle envtest`: a folder in which Coracle stands in for the two programs of
-//! controller-runtime's envtest.
+//! `coracle envtest`: creates a directory in which Coracle stands in for the two binaries that
+//! controller-runtime's envtest runs.
 //!
-//! Each program is a shell script that runs the hidden command `stand-in`, so the folder works only
-//! on Unix.
+//! Each stand-in is a shell script that runs the hidden `stand-in` command, so the directory only
+//! works on Unix.
 
 mod api_server;
 mod etcd;
@@ -16,17 +16,19 @@ use anyhow::{Context as _, Result, bail};
 use crate::args::envtest::{Envtest, Options, Program, StandIn};
 use crate::terminal::say;
 
-/// The start of each script. It tells an earlier script from a real program.
+/// The first lines of each script. They distinguish a script from an earlier run from a real
+/// binary.
 const HEAD: &str = "#!/bin/sh\n# Written by `coracle envtest`.\n";
 
-/// Writes the folder, and prints its absolute path, because `go test` runs in the folder of each
-/// package.
+/// Writes the directory and prints its path. The path is absolute because `go test` runs in each
+/// package's directory.
 pub(crate) fn make_folder(asked: &Envtest) -> Result<()> {
     if !cfg!(unix) {
         bail!("the folder holds shell scripts, which need Linux or macOS");
     }
     let folder = std::path::absolute(&asked.folder).context("the folder needs a name")?;
     let names = ["etcd", "kube-apiserver"];
+    // Check both names before writing either, so that a real binary is never overwritten.
     if let Some(taken) = names
         .map(|name| folder.join(name))
         .into_iter()
@@ -71,14 +73,14 @@ pub(crate) fn make_folder(asked: &Envtest) -> Result<()> {
     Ok(())
 }
 
-/// Whether a file exists that this command did not write.
+/// Returns whether `path` exists and was not written by this command.
 fn is_foreign(path: &Path) -> bool {
     let mut head = [0; HEAD.len()];
     let read = std::fs::File::open(path).and_then(|mut file| file.read_exact(&mut head));
     path.symlink_metadata().is_ok() && !(read.is_ok() && head == HEAD.as_bytes())
 }
 
-/// Replaces the script in one step, because another suite may be starting it.
+/// Replaces the script atomically, because another test suite may be starting it.
 fn write_program(path: &Path, script: &str) -> std::io::Result<()> {
     let mut new = coracle_disk::NewFile::begin(path)?;
     new.file().write_all(script.as_bytes())?;
@@ -88,8 +90,8 @@ fn write_program(path: &Path, script: &str) -> std::io::Result<()> {
     new.finish()
 }
 
-/// envtest looks for kubectl in the folder, too. Few suites run it, so a machine without one is no
-/// error.
+/// Links kubectl into the directory, where envtest looks for it too. Few suites run it, so a
+/// missing kubectl is not an error.
 #[cfg(unix)]
 fn link_kubectl(folder: &Path) -> std::io::Result<()> {
     let link = folder.join("kubectl");
@@ -105,7 +107,7 @@ fn link_kubectl(folder: &Path) -> std::io::Result<()> {
     }
 }
 
-/// Runs one of the two programs until SIGTERM.
+/// Runs the etcd or kube-apiserver stand-in until SIGTERM.
 pub(crate) async fn stand_in(
     StandIn {
         program,
@@ -113,7 +115,7 @@ pub(crate) async fn stand_in(
         flags,
     }: StandIn,
 ) -> Result<()> {
-    // envtest learns from the help which flags a program has, and fails if the help fails.
+    // envtest runs `--help` to discover the supported flags, and fails if that fails.
     if flags
         .iter()
         .any(|flag| matches!(flag.as_str(), "--help" | "-h" | "--version"))
@@ -139,8 +141,8 @@ pub(crate) async fn stand_in(
     ended
 }
 
-/// envtest discards this program's output and reports only a timeout. So the reason goes to the
-/// suite's own error output.
+/// Writes an error to the test suite's own stderr. envtest discards this process's output and would
+/// only report a timeout.
 #[cfg(target_os = "linux")]
 fn tell_suite(error: &anyhow::Error) {
     if std::fs::read_link("/proc/self/fd/2").is_ok_and(|output| output == Path::new("/dev/null")) {

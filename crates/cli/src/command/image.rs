@@ -1,4 +1,4 @@
-//! `coracle image`: the images that the nodes have.
+//! `coracle image`: manages the images on the nodes.
 
 use std::path::Path;
 
@@ -65,7 +65,7 @@ pub(crate) async fn run(command: ImageCommand) -> Result<()> {
     }
 }
 
-/// Gives a running cluster an image.
+/// Imports an image into a running cluster.
 pub(crate) async fn import(connection: &Connection, name: &str, file: &Path) -> Result<()> {
     let image = named(name);
     let response = connection
@@ -77,7 +77,7 @@ pub(crate) async fn import(connection: &Connection, name: &str, file: &Path) -> 
     if let Some(warning) = result.warning {
         note(&format!("warning: {warning}"));
     }
-    // Docker's images have no details, and the user may lack the right to read them.
+    // Ignore errors: Docker images have no details, and the user may lack permission to read them.
     let details = connection.call(InspectImage, &image, &()).await.ok();
     if let Some(missing) = details
         .map(|details| details.missing_imports)
@@ -91,7 +91,7 @@ pub(crate) async fn import(connection: &Connection, name: &str, file: &Path) -> 
     Ok(())
 }
 
-/// The images of a running member.
+/// Lists the images of a running member.
 pub(super) async fn stored(connection: &Connection) -> Result<Vec<ImageRecord>> {
     Ok(connection.call(ListImages, &(), &()).await?.images)
 }
@@ -107,7 +107,7 @@ fn named(name: &str) -> NameParameters {
     NameParameters { name }
 }
 
-/// The image of a Spin manifest; `None` for any other file.
+/// Packs a Spin manifest into an image. Returns `None` for any other file.
 pub(super) fn packed(file: &Path) -> Result<Option<coracle_spin::Packed>> {
     let packed = file
         .extension()
@@ -126,7 +126,8 @@ pub(super) fn read(file: &Path) -> Result<Vec<u8>> {
     std::fs::read(file).with_context(|| format!("cannot read {}", file.display()))
 }
 
-/// The running cluster; `None` when none runs and the data directory is to be used itself.
+/// Connects to the running cluster. Returns `None` if none is running, in which case the caller
+/// uses the data directory directly.
 async fn reach(which: &Which) -> Result<Option<Connection>> {
     let entry = match &which.data_dir {
         Some(directory) => connection::entry_of(directory)?,

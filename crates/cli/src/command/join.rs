@@ -1,4 +1,4 @@
-//! `coracle join`: make this machine one more member of a cluster, and keep it running.
+//! `coracle join`: adds this machine to a cluster and keeps it running.
 
 use std::io::Read as _;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -10,9 +10,9 @@ use super::up;
 use crate::args::{Join, Up};
 use crate::connection;
 
-/// The longest token file that is read.
+/// The maximum number of bytes read from a token file.
 const TOKEN_BYTES_MAX: u64 = 4096;
-/// The default address of a joining machine. Its peers must reach it.
+/// The default listen address of a joining machine, which its peers must be able to reach.
 const LISTEN: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 6443);
 
 pub(crate) async fn run(join: Join) -> Result<()> {
@@ -24,6 +24,7 @@ pub(crate) async fn run(join: Join) -> Result<()> {
     let token = match (&join.token, &join.token_file) {
         (Some(token), _) => token.clone(),
         (None, Some(file)) => read(file)?,
+        // An existing member needs no token.
         (None, None) if last.is_some() => String::new(),
         (None, None) => {
             bail!(

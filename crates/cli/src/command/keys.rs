@@ -1,4 +1,4 @@
-//! `coracle keys`: the keys that a cluster signs with, and the key that its data is encrypted with.
+//! `coracle keys`: manages the cluster's signing keys and its data encryption key.
 
 use std::io::IsTerminal as _;
 use std::time::Duration;
@@ -13,11 +13,10 @@ use crate::connection::{self, Connection};
 use crate::kubeconfig::{self, Context, Entry};
 use crate::terminal::{self, note, say};
 
-/// The number and interval of the checks whether the members and this machine's contexts have the
-/// new keys.
+/// How many times to check whether the members and this machine's contexts have the new keys.
 const LOOKS: u32 = 50;
 const INTERVAL: Duration = Duration::from_millis(100);
-/// The remedy for a kubeconfig that no member rewrites.
+/// Advice for updating a kubeconfig that no member rewrites.
 const COPY: &str = "`coracle kubeconfig --print` on a member prints a new one";
 
 pub(crate) async fn run(command: KeysCommand) -> Result<()> {
@@ -52,12 +51,14 @@ async fn replace(which: &Which, yes: bool) -> Result<()> {
         servers: Vec::new(),
     };
     say("The authorities, the key of ServiceAccounts and all tokens are replaced.");
+    // The keys are already replaced, so a kubeconfig error must not fail the command.
     if let Err(error) = update_contexts(which, &old, &new).await {
         note(&format!(
             "The kubeconfig has the old token ({error:#}); {COPY}."
         ));
     }
-    // A thief can let a machine join until the replacement, so only a later list is complete.
+    // Someone with stolen keys can add a machine right up to the replacement, so only a list read
+    // afterwards is complete.
     let members = until_saved(&Connection::to(&new)?).await?;
     let names: Vec<&str> = members.iter().map(|member| member.name.as_str()).collect();
     if names.len() > 1 {
@@ -81,8 +82,7 @@ async fn replace(which: &Which, yes: bool) -> Result<()> {
     Ok(())
 }
 
-/// Gives the contexts with the old credentials the new ones. A running member writes a token of its
-/// own into its context.
+/// Updates the contexts that still have the old credentials.
 async fn update_contexts(which: &Which, old: &Entry, new: &Entry) -> Result<()> {
     let path = kubeconfig::path(which.kubeconfig.as_deref())?;
     let stale = || -> Result<Vec<Context>> {
@@ -94,6 +94,7 @@ async fn update_contexts(which: &Which, old: &Entry, new: &Entry) -> Result<()> 
             .filter(is_old)
             .collect())
     };
+    // A running member writes its own token into its context, so give it time to do that first.
     for _ in 0..LOOKS {
         if stale()?
             .iter()

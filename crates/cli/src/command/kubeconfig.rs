@@ -1,5 +1,5 @@
-//! `coracle kubeconfig`: which member kubectl talks to. A kubeconfig names one server; all of them
-//! are kept beside it.
+//! `coracle kubeconfig`: selects the member that kubectl talks to. A kubeconfig names only one
+//! server, so the full list is stored alongside it.
 
 use anyhow::{Result, bail};
 use coracle_routes::types::Member;
@@ -35,7 +35,7 @@ pub(crate) async fn run(asked: Kubeconfig) -> Result<()> {
     Ok(())
 }
 
-/// The server of a member, by its id, its name or an address that it has.
+/// Returns the server URL of the member with this ID, name or address.
 fn find(members: &[Member], asked: &str) -> Result<String> {
     let address = asked.trim_start_matches("https://").trim_end_matches('/');
     let named = |member: &&Member| {

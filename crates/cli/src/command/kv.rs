@@ -1,4 +1,4 @@
-//! `coracle kv`: the replicated key-value store of the guests.
+//! `coracle kv`: accesses the guests' replicated key-value store.
 
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
@@ -13,7 +13,8 @@ use crate::args::{Output, Which};
 use crate::connection::{self, Connection};
 use crate::terminal::{data, note, say, table, write};
 
-/// How much of a file is read. The server refuses far less, and names its bound.
+/// The maximum number of bytes read from a file. The server's limit is much lower, and its error
+/// message states it.
 const READ_BYTES_MAX: u64 = 1 << 20;
 
 #[derive(Debug, Args)]
@@ -28,7 +29,7 @@ enum Command {
     List {
         /// NAME or SCOPE:NAME
         bucket: Option<String>,
-        /// Print the answer as JSON or YAML
+        /// Print the result as JSON or YAML
         #[arg(short, long, value_name = "FORMAT")]
         output: Option<Output>,
         #[command(flatten)]
@@ -36,7 +37,7 @@ enum Command {
     },
     /// Print the value of a key, byte for byte
     Get(Key),
-    /// Write the value of a key
+    /// Set the value of a key
     Set {
         #[command(flatten)]
         key: Key,
@@ -47,15 +48,15 @@ enum Command {
             allow_negative_numbers = true
         )]
         value: Option<String>,
-        /// Read the value from a file, or with - from the standard input
+        /// Read the value from a file, or from stdin with -
         #[arg(short, long)]
         file: Option<PathBuf>,
     },
     /// Delete a key
     Delete(Key),
-    /// Delete all keys of a bucket
+    /// Delete all keys in a bucket
     Clear {
-        /// NAME or SCOPE:NAME, as `coracle kv list` shows it
+        /// NAME or SCOPE:NAME, as shown by `coracle kv list`
         bucket: String,
         #[command(flatten)]
         owner: Owner,
@@ -64,7 +65,7 @@ enum Command {
 
 #[derive(Debug, Args)]
 struct Key {
-    /// NAME or SCOPE:NAME, as `coracle kv list` shows it
+    /// NAME or SCOPE:NAME, as shown by `coracle kv list`
     bucket: String,
     /// The key
     #[arg(value_name = "KEY")]
@@ -75,7 +76,7 @@ struct Key {
 
 #[derive(Debug, Args)]
 struct Owner {
-    /// The ServiceAccount that has the bucket; `default` if absent
+    /// The ServiceAccount that owns the bucket. Defaults to `default`
     #[arg(long, value_name = "NAME")]
     service_account: Option<String>,
     /// The namespace
@@ -164,7 +165,7 @@ async fn list_keys(owner: &Owner, bucket: &str, output: Option<Output>) -> Resul
         return Ok(());
     }
     for key in list.keys {
-        // A guest chose the keys, and its control characters must not reach a terminal.
+        // Keys come from guests, so escape control characters before they reach a terminal.
         if key.contains(char::is_control) {
             say(&format!("{key:?}"));
         } else {

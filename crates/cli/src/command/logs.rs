@@ -1,5 +1,5 @@
-//! `coracle logs`: as `kubectl logs`, and the first failed and the last five ended instances
-//! beside.
+//! `coracle logs`: like `kubectl logs`, but can also show the first failed instance of a container
+//! and the last five that terminated.
 
 use anyhow::{Context as _, Result};
 use coracle::api::json::items;
@@ -30,7 +30,8 @@ pub(crate) async fn run(logs: Logs) -> Result<()> {
     connection.stream(&path, write).await
 }
 
-/// The pod that `NAME` or `KIND/NAME` stands for. A reader of logs mostly looks for a crash.
+/// Resolves `NAME` or `KIND/NAME` to a pod. Prefers the pod with the most restarts, because people
+/// who read logs are usually looking for a crash.
 async fn pod_of(connection: &Connection, namespace: &str, object: &str) -> Result<String> {
     let Some((kind, name)) = object.split_once('/') else {
         return Ok(object.to_owned());

@@ -16,11 +16,11 @@ use crate::connection::{self, Connection};
 use crate::kubeconfig;
 use crate::terminal::{self, note, say, table};
 
-/// All Secrets but the join tokens, which `keys replace` ends; and how many of them a removal
-/// lists.
+/// The path that lists all Secrets except join tokens, which `keys replace` invalidates anyway.
 const SECRETS: &str = "/api/v1/secrets?fieldSelector=type%21%3Dbootstrap.kubernetes.io/token";
+/// The maximum number of Secrets that a removal lists.
 const SECRETS_SHOWN: usize = 40;
-/// The number and interval of the checks whether the other member leads.
+/// How many times to check whether a change has taken effect.
 const LOOKS: u32 = 50;
 const INTERVAL: Duration = Duration::from_millis(100);
 
@@ -67,8 +67,8 @@ pub(crate) async fn run(members: Members) -> Result<()> {
     }
 }
 
-/// Advice for a user whose kubeconfig names a stopped member: kubectl, unlike this program, tries
-/// no other.
+/// Returns a hint if the kubeconfig points at the stopped member. Unlike this CLI, kubectl does not
+/// try other members.
 async fn switch_hint(stopped: u64, which: &Which) -> Option<String> {
     let cluster = connection::entry(which).await.ok()?;
     let contexts = kubeconfig::find(&kubeconfig::path(which.kubeconfig.as_deref()).ok()?).ok()?;
@@ -96,7 +96,7 @@ async fn switch_hint(stopped: u64, which: &Which) -> Option<String> {
     ))
 }
 
-/// A number is an id; any other text is a name.
+/// Resolves a member argument, which is an ID if it is numeric and a name otherwise.
 async fn id_of(one: &OneMember) -> Result<u64> {
     if let Ok(id) = one.member.parse() {
         return Ok(id);
@@ -151,7 +151,8 @@ async fn list(which: &Which) -> Result<()> {
     Ok(())
 }
 
-/// The note to print while members of two versions work together.
+/// Returns the note to print during an upgrade, while the cluster's feature level is behind its
+/// newest member's.
 fn upgrade(members: &[Member], cluster: u32) -> Option<String> {
     let newest = members
         .iter()
@@ -172,7 +173,7 @@ fn upgrade(members: &[Member], cluster: u32) -> Option<String> {
     })
 }
 
-/// The servers of all full members.
+/// Returns the server URLs of all full members.
 pub(super) fn servers(members: &[Member]) -> Vec<String> {
     let first = members
         .iter()
@@ -185,7 +186,7 @@ pub(super) async fn read(connection: &Connection) -> Result<Vec<Member>> {
     Ok(connection.call(ListMembers, &(), &()).await?.members)
 }
 
-/// A member's row in the list. `commit` is the highest commit index of any member.
+/// Formats a member's table row. `commit` is the highest commit index of any member.
 fn row(member: &Member, commit: u64) -> [String; 8] {
     let role = match &member.status {
         Some(MemberStatus::Raft(raft)) => format!("{:?}", raft.role).to_lowercase(),
@@ -218,8 +219,8 @@ async fn transfer(id: u64, which: &Which) -> Result<()> {
     Ok(())
 }
 
-/// Whether a leader has a majority of running voters. A leader keeps its role for an election
-/// timeout after it has lost them.
+/// Returns whether a leader has a majority of running voters. Having a leader is not enough,
+/// because it keeps its role for an election timeout after losing quorum.
 fn has_majority(members: &[Member]) -> bool {
     let is_running = |id| {
         members
@@ -233,7 +234,7 @@ fn has_majority(members: &[Member]) -> bool {
     })
 }
 
-/// Whether the member that answers has no data directory.
+/// Returns whether the responding member has no data directory.
 async fn is_in_memory(connection: &Connection) -> bool {
     let parameters = StatusParameters {
         namespace: "default".into(),
@@ -243,13 +244,14 @@ async fn is_in_memory(connection: &Connection) -> bool {
     machine.is_some_and(|machine| machine.data_dir.is_none())
 }
 
-/// Lists the claims that a stop destroys: a member in memory has only temporary volumes.
+/// Lists the claims that stopping a member destroys. An in-memory member only has temporary
+/// volumes.
 async fn warn_of_stop(connection: &Connection, id: u64) -> Result<()> {
     let members = read(connection).await?;
     let Some(member) = members.iter().find(|member| member.id == id) else {
         return Ok(());
     };
-    // Without a majority a list would only wait.
+    // Without quorum, a list request would just hang.
     if has_majority(&members) {
         let claims = claims::local(connection, Some(&member.name)).await;
         if !claims.is_empty() && is_in_memory(connection).await {
@@ -281,6 +283,7 @@ async fn warn_of_removal(connection: &Connection, id: u64) -> Result<bool> {
         }
         return Ok(has_claims);
     }
+    // An unreachable member may only be partitioned, and may still be running its pods.
     let running = format!("spec.nodeName={node},status.phase!=Succeeded,status.phase!=Failed");
     let path = format!(
         "/api/v1/pods?fieldSelector={}",
@@ -299,7 +302,7 @@ async fn warn_of_removal(connection: &Connection, id: u64) -> Result<bool> {
 
 async fn remove(id: u64, which: &Which, yes: bool) -> Result<()> {
     let connection = connection::connect(which).await?;
-    // The removal destroys no file, so a script may go on after the warnings.
+    // Removal deletes no files, so a script may continue after the warnings.
     if warn_of_removal(&connection, id).await?
         && !yes
         && std::io::stdin().is_terminal()
@@ -307,7 +310,7 @@ async fn remove(id: u64, which: &Which, yes: bool) -> Result<()> {
     {
         bail!("nothing was done");
     }
-    // The removal may revoke this command's own token.
+    // List the Secrets first, because the removal may revoke this command's own token.
     let secrets = claims::items(&connection, SECRETS, "Secrets").await;
     let removal = connection.call(RemoveMember, &named(id), &()).await?;
     if !removal.is_node_deleted {
@@ -359,7 +362,7 @@ async fn remove(id: u64, which: &Which, yes: bool) -> Result<()> {
     Ok(())
 }
 
-/// Waits until the Raft group lacks a member; false if that takes too long.
+/// Waits until a member has left the Raft group. Returns `false` on timeout.
 async fn has_left(connection: &Connection, id: u64) -> Result<bool> {
     for _ in 0..LOOKS {
         let members = read(connection).await?;
@@ -403,7 +406,7 @@ async fn promote(id: u64, which: &Which) -> Result<()> {
     Ok(())
 }
 
-/// Asks for a change, and waits until the member is as wanted.
+/// Requests a change and waits until the member satisfies `is_done`.
 async fn change(
     operation: impl Operation<Parameters = MemberParameters, Request = NoBody>,
     id: u64,
@@ -414,7 +417,7 @@ async fn change(
     let connection = connection::connect(which).await?;
     connection.call(operation, &named(id), &()).await?;
     for _ in 0..LOOKS {
-        // The answering member may be the one that stops.
+        // Ignore errors, because the responding member may be the one that is stopping.
         if let Ok(members) = read(&connection).await
             && members
                 .iter()

@@ -1,4 +1,5 @@
-//! `coracle recover`: make a cluster of one survivor, and report which writes may be lost.
+//! `coracle recover`: creates a cluster from one surviving member and reports which writes may be
+//! lost.
 
 use anyhow::{Result, bail};
 use coracle::Recovered;
@@ -66,7 +67,7 @@ pub(crate) fn run(recover: &Recover) -> Result<()> {
     Ok(())
 }
 
-/// Lists what the recovery gives up, before the user confirms it.
+/// Lists what the recovery will lose, before the user confirms it.
 fn warn(outcome: &Recovered) {
     for unreadable in &outcome.unreadable {
         note(&format!("Not usable: {unreadable}"));

@@ -1,4 +1,4 @@
-//! `coracle run`: from a file or an image to a served address, by a Deployment and a Service.
+//! `coracle run`: serves a file or an image by creating a Deployment and a Service.
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -20,13 +20,13 @@ use crate::kubeconfig::Entry;
 use crate::manifest::fingerprint;
 use crate::terminal::{data, note, say};
 
-/// The label that marks the objects of this command. It replaces no others.
+/// The label that marks this command's objects. The command never replaces objects without it.
 const MANAGED_BY: &str = "app.kubernetes.io/managed-by";
 const MANAGER: &str = "coracle-run";
 /// How many earlier versions `kubectl rollout undo` can reach. Each keeps its image and its
 /// compiled code.
 const REVISIONS_KEPT: u32 = 2;
-/// The lists of the objects that may name an image.
+/// The collections whose objects may refer to an image.
 const WORKLOADS: [&str; 9] = [
     "/apis/apps/v1/deployments",
     "/apis/apps/v1/replicasets",
@@ -38,12 +38,13 @@ const WORKLOADS: [&str; 9] = [
     "/api/v1/replicationcontrollers",
     "/api/v1/pods",
 ];
-/// How often the Deployment is looked at.
+/// How often the Deployment is polled.
 const INTERVAL: Duration = Duration::from_millis(200);
-/// How long a state lasts before the user hears of it.
+/// How long a state must last before it is reported to the user.
 const QUIET: Duration = Duration::from_secs(3);
-/// How long the pods may fail in all, and how long a pull or a compilation may take.
+/// How long the pods may be failing in total.
 const FAILING_MAX: Duration = Duration::from_secs(15);
+/// How long a pull or compilation may take.
 const WAITING_MAX: Duration = Duration::from_mins(10);
 
 pub(crate) async fn run(run: Run) -> Result<()> {
@@ -66,7 +67,8 @@ pub(crate) async fn run(run: Run) -> Result<()> {
             "{name:?} cannot name a Service; give --name with lower-case letters, digits and dashes"
         );
     }
-    // The tag follows the content, so a changed file rolls out and an unchanged one does not.
+    // The tag is a content hash, so a changed file triggers a rollout and an unchanged one does
+    // not.
     let image = match file {
         Some(file) => format!("{}{}", before_tag(&name), fingerprint(&image::read(file)?)),
         None => run.source.clone(),
@@ -126,12 +128,13 @@ pub(crate) async fn run(run: Run) -> Result<()> {
     Ok(())
 }
 
-/// The name of a program's images up to their tag.
+/// Returns the part of a program's image names that precedes the tag.
 fn before_tag(name: &str) -> String {
     format!("coracle.local/{name}:")
 }
 
-/// `hello-world` for `target/Hello_World.wasm` and for `example.com/hello-world:1`.
+/// Derives a name such as `hello-world` from `target/Hello_World.wasm` or
+/// `example.com/hello-world:1`.
 fn name_of(source: &str) -> String {
     let last = source
         .rsplit(std::path::is_separator)
@@ -172,7 +175,7 @@ fn objects(run: &Run, name: &str, image: &str, is_imported: bool) -> Vec<Value> 
         json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": metadata, "spec": spec}),
     ];
     if !run.no_service {
-        // By the port's name the old pods serve on while a new port rolls out.
+        // Target the port by name, so that old pods keep serving while a new port rolls out.
         let spec = json!({"type": "NodePort", "selector": labels, "ports": [{"port": run.port, "targetPort": "main"}]});
         objects.push(
             json!({"apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": spec}),
@@ -181,8 +184,8 @@ fn objects(run: &Run, name: &str, image: &str, is_imported: bool) -> Vec<Value> 
     objects
 }
 
-/// Starts a cluster only where none is known. A known cluster that does not answer is an error, and
-/// no reason for a second one.
+/// Returns the running cluster, and starts one only if none is known. A known cluster that does not
+/// respond is an error, not a reason to start a second one.
 async fn running_cluster(which: &Which) -> Result<Entry> {
     if let Some(entry) = connection::known_entry(which).await? {
         if !Connection::to(&entry)?.is_alive().await {
@@ -236,8 +239,8 @@ async fn check_is_ours(
     Ok(())
 }
 
-/// Removes the program's earlier images that no workload names. A node never removes an imported
-/// image by itself.
+/// Removes the program's earlier images that no workload refers to. Nodes never garbage-collect
+/// imported images.
 async fn remove_unused_images(connection: &Connection, name: &str) -> Result<()> {
     let images = image::stored(connection)
         .await?
@@ -250,6 +253,8 @@ async fn remove_unused_images(connection: &Connection, name: &str) -> Result<()>
         if unused.is_empty() {
             break;
         }
+        // Each kind nests its images differently, so search the JSON text. A false match only keeps
+        // an image.
         let objects = connection.get(path).await?.to_string();
         unused.retain(|image| !objects.contains(image));
     }
@@ -259,7 +264,7 @@ async fn remove_unused_images(connection: &Connection, name: &str) -> Result<()>
     Ok(())
 }
 
-/// Waits for the Deployment, and prints its explanation where it does not become ready.
+/// Waits for the Deployment to become ready, and prints an explanation if it does not.
 async fn becomes_ready(connection: &Connection, namespace: &str, name: &str) -> Result<bool> {
     let began = Instant::now();
     let mut failing = Duration::ZERO;

@@ -1,8 +1,8 @@
-//! `coracle service`: starts this machine's member with the machine.
+//! `coracle service`: starts this machine's member automatically at boot or login.
 //!
-//! Each system has a `Manager` with the same methods. It writes and parses the unit's text, and
-//! starts and removes the service. Its `process` is the member's id, and its `state` begins with
-//! "running" while the member runs.
+//! Each platform has a `Manager` with the same methods, which write and parse the unit and start
+//! and remove the service. `process` returns the member's PID, and `state` starts with "running"
+//! while the member is running.
 
 #[cfg(target_os = "macos")]
 mod launchd;
@@ -31,15 +31,15 @@ use unit::Unit;
 #[cfg(windows)]
 use windows::Manager;
 
-/// How often, and how far apart, a new service is looked at.
+/// How many times a new service is polled.
 const LOOKS: u32 = 240;
 const INTERVAL: Duration = Duration::from_millis(250);
 
 pub(crate) async fn run(service: Service) -> Result<()> {
     let manager = Manager::own();
     let path = manager.path()?;
-    // A new unit takes its options from the installed one, so an unreadable file must not pass for
-    // none.
+    // A new unit inherits the installed unit's options, so an unreadable file must not be treated
+    // as missing.
     let installed = match fs::read_to_string(&path) {
         Err(error)
             if error.kind() != std::io::ErrorKind::NotFound
@@ -112,7 +112,7 @@ async fn install(manager: Manager, path: &Path, unit: &Unit) -> Result<()> {
     )
 }
 
-/// Writes a unit durably. Every user may read it, as `systemctl cat` and `service status` expect.
+/// Writes a unit durably. It is world-readable, as `systemctl cat` and `service status` expect.
 fn write_unit(path: &Path, text: &str) -> std::io::Result<()> {
     let mut new = NewFile::begin(path)?;
     #[cfg(unix)]
@@ -122,7 +122,7 @@ fn write_unit(path: &Path, text: &str) -> std::io::Result<()> {
     new.finish()
 }
 
-/// The id of the process that serves a data directory.
+/// Returns the PID of the process that serves a data directory.
 async fn answering(data_dir: &Path) -> Option<String> {
     let server = crate::server_file::read(data_dir)?;
     let entry = connection::entry_of(data_dir).ok()??;
@@ -156,7 +156,7 @@ fn remove_unit(path: &Path) -> Result<()> {
     fs::remove_file(path).with_context(|| format!("cannot remove {}", path.display()))
 }
 
-/// Waits for a step of the manager. `systemctl` waits by itself.
+/// Waits for the service manager to finish a step. Not needed on Linux, where `systemctl` blocks.
 #[cfg(not(target_os = "linux"))]
 fn until(step: &str, is_done: impl Fn() -> Result<bool>) -> Result<()> {
     for _ in 0..2 * LOOKS {

@@ -9,7 +9,7 @@ use crate::args::Settings;
 use crate::connection;
 use crate::terminal::{note, say};
 
-/// The note for a user that changes the toleration of pods.
+/// The note shown when the pod toleration changes.
 pub(super) const TOLERATIONS_STAY: &str = "pods that exist keep the toleration that they were created with; `kubectl rollout restart` replaces them";
 
 pub(crate) async fn run(asked: Settings) -> Result<()> {

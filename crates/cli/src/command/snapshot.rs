@@ -1,4 +1,5 @@
-//! `coracle snapshot`: back up a running cluster, look into a backup, and begin a cluster with one.
+//! `coracle snapshot`: backs up a running cluster, inspects a backup, or restores a cluster from
+//! one.
 
 use std::fs;
 use std::io::Write as _;
@@ -55,6 +56,7 @@ async fn save(
         })
         .await?;
     new.finish().with_context(what)?;
+    // Read the backup back to verify it and to report its contents.
     let key = passphrase.map_or(coracle::BackupKey::Found, coracle::BackupKey::Passphrase);
     match coracle::inspect_backup(file, &key) {
         Ok(summary) => {
@@ -78,7 +80,7 @@ async fn save(
             say_files(&summary);
             check_is_complete(&summary, "the backup is saved, but it lacks")
         }
-        // The keys are on another machine.
+        // The key is on another machine, so the backup cannot be verified here.
         Err(error) if error.kind() == ErrorKind::Invalid => {
             say(&format!(
                 "Saved to {}, and not checked: {error}.",
@@ -90,7 +92,7 @@ async fn save(
     }
 }
 
-/// Prints the command for the day when no member is left to give advice.
+/// Prints the restore command now, because no member may be left to explain it later.
 fn say_how_to_restore(file: &Path, passphrase_file: Option<&Path>, key_file: Option<&Path>) {
     let key = match (passphrase_file, key_file) {
         (Some(path), _) => format!(" --passphrase-file {}", shell_word(path)),
@@ -186,7 +188,7 @@ fn say_files(summary: &BackupSummary) {
     }
 }
 
-/// A script must notice a backup without some of the files.
+/// Fails if files are missing from the backup, so that scripts notice.
 fn check_is_complete(summary: &BackupSummary, sentence: &str) -> Result<()> {
     anyhow::ensure!(
         summary.missing.is_empty(),
@@ -204,7 +206,7 @@ pub(super) fn opened_by(key: &BackupKey) -> Result<coracle::BackupKey> {
     })
 }
 
-/// The first line of a file.
+/// Reads a passphrase from the first line of a file.
 fn passphrase(file: &Path) -> Result<String> {
     let text =
         fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))?;

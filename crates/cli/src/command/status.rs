@@ -1,4 +1,4 @@
-//! `coracle status`: the cluster on one screen. `coracle version` is here, too.
+//! `coracle status`, a one-screen overview of the cluster, and `coracle version`.
 
 use std::path::Path;
 use std::time::Duration;
@@ -14,9 +14,9 @@ use crate::args::{Status, Which};
 use crate::connection;
 use crate::terminal::{Tone, columns, data, paint, say};
 
-/// How many node ports fit the screen.
+/// The maximum number of node ports shown.
 const PORTS_SHOWN: usize = 8;
-/// A disk with less than this part free gets a warning.
+/// A disk gets a warning if its free space is less than its size divided by this.
 const DISK_LOW_PART: u64 = 20;
 /// How long `version` waits for a cluster.
 const VERSION_WAIT: Duration = Duration::from_secs(2);
@@ -35,7 +35,8 @@ pub(crate) async fn run(status: Status) -> Result<()> {
         )
     })?;
     if let Some(output) = status.output {
-        // A newer member may report fields that this binary does not know.
+        // Print the raw JSON, because a newer member may report fields that this binary does not
+        // know.
         data(output, &[serde_json::from_slice(response.body())?]);
         return Ok(());
     }
@@ -68,7 +69,7 @@ pub(crate) async fn run(status: Status) -> Result<()> {
     );
     part("Nodes", nodes.iter().flat_map(tally_lines));
     part("Pods", pods.iter().flat_map(tally_lines));
-    // A caller without the right to this list sees all addresses.
+    // If the caller lacks permission to list open ports, show all addresses.
     let open = connection.call(ListPorts, &(), &()).await.ok();
     let ports = services.iter().take(PORTS_SHOWN).map(|port| {
         let name = format!("{}/{}", port.namespace, port.name);
@@ -128,10 +129,10 @@ pub(crate) async fn run(status: Status) -> Result<()> {
     Ok(())
 }
 
-/// Prints the way that loses nothing, and then the recovery.
+/// Prints the lossless way to regain quorum first, and recovery as the last resort.
 fn say_how_to_regain_a_majority(members: &Members, machine: Option<&Machine>) {
-    // A second recovery would make a third cluster, and the warning about the first one has the
-    // advice.
+    // A second recovery would create a third cluster. The warning about the first one already says
+    // what to do.
     if members.items.iter().any(|member| member.is_separate) {
         return;
     }
@@ -140,9 +141,9 @@ fn say_how_to_regain_a_majority(members: &Members, machine: Option<&Machine>) {
     );
     let directory = match machine.map(|machine| &machine.data_dir) {
         Some(Some(directory)) => shell_word(Path::new(directory)),
-        // A cluster in memory has no log to recover.
+        // An in-memory cluster has no log to recover from.
         Some(None) => return,
-        // The caller may not read the facts of the machine.
+        // The caller lacks permission to read the machine's details.
         None => "DIR".to_owned(),
     };
     let own = members
@@ -159,7 +160,7 @@ fn say_how_to_regain_a_majority(members: &Members, machine: Option<&Machine>) {
     ));
 }
 
-/// Lines with a title in front of the first.
+/// Prints lines with a title in front of the first one.
 fn part(mut title: &str, lines: impl IntoIterator<Item = String>) {
     for line in lines {
         say(&format!(
@@ -242,7 +243,7 @@ fn tally_lines(tally: &Tally) -> Vec<String> {
     lines
 }
 
-/// ` -n shop`, or nothing for the default namespace.
+/// Returns a flag such as ` -n shop`, or an empty string for the default namespace.
 pub(super) fn scope(namespace: Option<&str>) -> String {
     namespace
         .filter(|namespace| *namespace != "default")
@@ -284,7 +285,7 @@ fn store(machine: &Machine) -> Option<String> {
     })
 }
 
-/// Prints this program's version, and the cluster's where one answers.
+/// Prints this binary's version, and the cluster's if it responds.
 pub(crate) async fn version(which: &Which) -> Result<()> {
     let version = env!("CARGO_PKG_VERSION");
     let level = coracle::program::FEATURE_LEVEL;

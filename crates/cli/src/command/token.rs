@@ -24,7 +24,7 @@ pub(crate) async fn run(command: TokenCommand) -> Result<()> {
                 description,
             };
             let connection = connection::connect(&which).await?;
-            // Alone on the standard output, for scripts.
+            // Print only the token to stdout, so that scripts can capture it.
             say(&connection.call(CreateToken, &(), &request).await?.token);
             let servers = super::members::servers(&super::members::read(&connection).await?);
             if !servers.is_empty()
@@ -53,7 +53,7 @@ pub(crate) async fn run(command: TokenCommand) -> Result<()> {
     }
 }
 
-/// Whether the cluster still knows a token, and it has not expired.
+/// Returns whether the cluster knows a token that has neither expired nor been used up.
 pub(super) async fn is_valid(connection: &Connection, token: &str) -> Result<bool> {
     let id = id_of(token);
     let list = connection.call(ListTokens, &(), &()).await?;
@@ -61,7 +61,7 @@ pub(super) async fn is_valid(connection: &Connection, token: &str) -> Result<boo
     Ok(known.is_some_and(|known| !known.expired && known.uses_left != Some(0)))
 }
 
-/// The part of a token that names it and is no secret.
+/// Returns a token's ID, which is not secret.
 fn id_of(token: &str) -> &str {
     token
         .rsplit("::")

@@ -1,4 +1,4 @@
-//! `coracle up`: start a cluster, apply manifests, show how it comes up, and keep it running.
+//! `coracle up`: starts a cluster, applies manifests, shows their progress and keeps running.
 
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -20,14 +20,14 @@ use crate::server_file::{self, SLOW_STOP, ServerLock};
 use crate::terminal::{interrupted, note, say};
 use crate::{background, descriptions, full_disk, progress};
 
-/// The number and interval of the checks before a node port counts as closed.
+/// How many times a node port is checked before it is reported as closed.
 const PORT_TRIES: u32 = 20;
 const PORT_INTERVAL: Duration = Duration::from_millis(50);
 
-/// How this machine joins a cluster that others have.
+/// How this machine joins an existing cluster.
 #[derive(Debug)]
 pub(super) struct Joining {
-    /// The address of one of its members.
+    /// The address of any member.
     pub(super) address: String,
     pub(super) token: String,
     /// Only run pods.
@@ -39,18 +39,19 @@ const LISTEN: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 6443
 /// Where Docker Engine listens unless `DOCKER_HOST` says otherwise.
 #[cfg(target_os = "linux")]
 const DOCKER_SOCKET: &str = "/var/run/docker.sock";
-/// How long a new member may take to get the cluster's state, and how long one that comes back
-/// waits for the others.
+/// How long a new member may take to receive the cluster's state.
 const JOIN_WAIT: Duration = Duration::from_mins(10);
+/// How long a restarting member waits for the others.
 const OTHERS_WAIT: Duration = Duration::from_hours(24 * 365);
-/// The time after which `up` reports a slow start, and `join` a slow one.
+/// How long `up` waits before it reports a slow start. `join` uses `SLOW_JOIN`.
 const SLOW: Duration = Duration::from_secs(3);
 const SLOW_JOIN: Duration = Duration::from_secs(9);
-/// How long the token lives that the first start prints, in seconds.
+/// The lifetime of the join token that the first start prints, in seconds.
 const INVITATION_SECONDS: u64 = 24 * 3600;
-/// Where the data directory has that token: it lets machines in, so that only the user may read it.
+/// The file in the data directory that stores that token. It admits machines, so only the user may
+/// read it.
 const INVITATION: &str = "invitation.token";
-/// How often the connections to the other members are looked at.
+/// How often the connections to the other members are checked.
 const MEMBER_HEALTH_INTERVAL: Duration = Duration::from_secs(1);
 /// How often `up` reads the list of members.
 const MEMBERS_INTERVAL: Duration = Duration::from_secs(10);
@@ -66,6 +67,7 @@ pub(super) async fn run_as(up: Up, joining: Option<Joining>) -> Result<()> {
             "a cluster in the background has no standard input; start it, and then run `coracle apply -f -`"
         );
     }
+    // Read the manifests first, so that a broken file fails before anything starts.
     let manifests = manifest::read(&up.manifests)?;
     let data_dir = match (&up.which.data_dir, up.memory) {
         (_, true) => None,
@@ -83,10 +85,10 @@ pub(super) async fn run_as(up: Up, joining: Option<Joining>) -> Result<()> {
             None => on_running(&connection, &manifests).await,
         };
     }
-    // Both phases share one listener, because tokio drops a signal that arrives between two
-    // listeners.
+    // Starting and serving share one signal listener, because tokio drops a signal that arrives
+    // between two listeners.
     let mut interrupt = std::pin::pin!(interrupted());
-    // `down` and the next `up` wait for this lock, so it outlasts the node's cleanup.
+    // `down` and the next `up` wait for this lock, so hold it until the node has cleaned up.
     let mut lock = None;
     let is_first = joining.is_none()
         && data_dir
@@ -110,7 +112,7 @@ pub(super) async fn run_as(up: Up, joining: Option<Joining>) -> Result<()> {
         interrupt,
     )
     .await;
-    // A cluster in memory is gone for good, and its context with it.
+    // An in-memory cluster cannot be restarted, so remove its context.
     let context = context.filter(|_| data_dir.is_none());
     let forgotten = context.map_or(Ok(()), |(path, context)| {
         kubeconfig::remove(&path, &context)
@@ -124,8 +126,8 @@ pub(super) async fn run_as(up: Up, joining: Option<Joining>) -> Result<()> {
     }
 }
 
-/// Shuts the cluster down. A second signal counts only during a slow stop, because `sudo` may
-/// repeat the first one.
+/// Shuts the cluster down. A second signal only takes effect during a slow shutdown, because `sudo`
+/// may repeat the first one.
 async fn stop(cluster: Cluster) -> Result<()> {
     let impatience = async {
         tokio::time::sleep(SLOW_STOP).await;
@@ -140,7 +142,7 @@ async fn stop(cluster: Cluster) -> Result<()> {
     }
 }
 
-/// Only applies the manifests, because the cluster already runs.
+/// Applies the manifests to a cluster that is already running.
 async fn on_running(connection: &Connection, manifests: &Manifests) -> Result<()> {
     say(&format!(
         "The cluster is already running at {}.",
@@ -165,7 +167,7 @@ async fn meet(connection: &Connection, address: &str) -> Result<()> {
     Ok(())
 }
 
-/// The URL by which this machine reaches an API server that listens at an address.
+/// Returns the URL at which this machine reaches an API server listening on `address`.
 fn server_at(address: SocketAddr) -> String {
     let host = if address.ip().is_unspecified() {
         IpAddr::V4(Ipv4Addr::LOCALHOST)
@@ -175,7 +177,7 @@ fn server_at(address: SocketAddr) -> String {
     format!("https://{}", SocketAddr::new(host, address.port()))
 }
 
-/// Prints the members that a start waits for, and how to help it find them.
+/// Prints the members that startup is waiting for, and how to help it find them.
 fn say_whom_it_waits_for(data_dir: Option<&Path>) {
     let members = data_dir
         .map(program::last_members)
@@ -341,8 +343,8 @@ async fn start(
             () = slow.as_mut(), if !told => {
                 told = true;
                 say_whom_it_waits_for(data_dir);
-                // This member answers before the others are there, and then commands are wanted
-                // most.
+                // This member responds before the others arrive, which is when commands are needed
+                // most. Write the server file now, so that they can find it.
                 if let Some(directory) = data_dir.filter(|_| listen.port() != 0) {
                     *lock = Some(ServerLock::take(directory, &[server_at(listen)])?);
                     // The user may need this terminal to start the other members.
@@ -355,10 +357,11 @@ async fn start(
     }
 }
 
-/// Where this user's clusters keep credentials, besides this cluster's data directory.
+/// Returns the paths where this user's clusters keep credentials, other than this cluster's data
+/// directory.
 fn credential_paths(up: &Up) -> impl Iterator<Item = PathBuf> {
-    // A container's mask of a single file ends when a program replaces that file, so kubectl's own
-    // folder is hidden whole.
+    // Masking a single file in a container stops working when that file is replaced, so hide the
+    // whole `.kube` directory.
     let widened = |file: PathBuf| {
         file.parent()
             .filter(|folder| folder.ends_with(".kube"))
@@ -397,7 +400,7 @@ fn with_containers(builder: coracle::ClusterBuilder, up: &Up) -> coracle::Cluste
     builder
 }
 
-/// Where the Docker Engine is looked for, if it is.
+/// Returns the path of Docker Engine's socket, or `None` if containers are disabled.
 #[cfg(target_os = "linux")]
 pub(super) fn docker_socket(docker: &Docker) -> Option<PathBuf> {
     match docker {
@@ -413,8 +416,8 @@ pub(super) fn docker_socket(docker: &Docker) -> Option<PathBuf> {
     }
 }
 
-/// Reports the effects of an unusable Engine. A missing Engine matters only if the user asked for
-/// one.
+/// Warns if the Engine is unusable. A missing socket is only reported if the user asked for an
+/// Engine.
 #[cfg(target_os = "linux")]
 fn say_without_docker(docker: &Docker, socket: &Path) {
     let Err(error) = std::os::unix::net::UnixStream::connect(socket) else {
@@ -443,8 +446,8 @@ fn audit(audit: &Audit) -> Result<Option<AuditOptions>> {
     Ok(Some(options))
 }
 
-/// Serves until the cluster is to stop; `context` is set to the kubeconfig's file and context once
-/// they are written.
+/// Serves until the cluster is told to stop. Sets `context` to the kubeconfig's path and context
+/// name once they are written.
 async fn serve(
     up: &Up,
     (data_dir, is_first): (Option<&Path>, bool),
@@ -468,7 +471,7 @@ async fn serve(
             .collect(),
     };
     if let Some(directory) = data_dir {
-        // Windows lets no handle write a locked file.
+        // Release the old lock first, because Windows does not allow writes to a locked file.
         *lock = None;
         *lock = Some(ServerLock::take(directory, &entry.servers)?);
     }
@@ -492,9 +495,10 @@ async fn serve(
     }
     say_network(up, cluster);
     let connection = Connection::inside(cluster);
-    // A service prints into the journal, and other users may read the journal.
+    // Do not print a join token from a service, because other users may read the journal.
     let is_service = up.background.unattended && !up.background.detach;
-    // Advice needs a majority, which may be lost at any moment. The member must outlive that.
+    // Creating the token needs quorum, which may be lost at any moment. That must not stop the
+    // member.
     if program::can_grow(cluster)
         && !is_service
         && let Err(error) = invite(
@@ -555,7 +559,7 @@ async fn serve(
     stopped(cluster, data_dir)
 }
 
-/// A worker has no credentials for a kubeconfig.
+/// Serves as a worker. It writes no kubeconfig, because it has no credentials for one.
 async fn serve_as_worker(
     up: &Up,
     data_dir: Option<&Path>,
@@ -599,7 +603,7 @@ fn say_network(up: &Up, cluster: &Cluster) {
     }
 }
 
-/// The command that stops this process, and no other cluster of the machine.
+/// Returns the command that stops this process and no other cluster on the machine.
 fn down_command(up: &Up, data_dir: Option<&Path>, written: Option<&Written>) -> String {
     let file = kubeconfig::path(up.which.kubeconfig.as_deref()).ok();
     match (data_dir, written) {
@@ -612,8 +616,8 @@ fn down_command(up: &Up, data_dir: Option<&Path>, written: Option<&Written>) -> 
     }
 }
 
-/// Prints a line when a member joins, is lost or comes back, when the leader changes, and when the
-/// majority does. It never ends.
+/// Prints a line when a member joins, is lost or returns, when the leader changes, and when quorum
+/// is lost or regained. Never returns.
 async fn announce_members(cluster: &Cluster) {
     let mut known = cluster.member_health();
     loop {
@@ -624,7 +628,7 @@ async fn announce_members(cluster: &Cluster) {
     }
 }
 
-/// Says how other machines join, where they can reach this one.
+/// Prints how other machines can join, if they can reach this one.
 async fn invite(
     connection: &Connection,
     id: u64,
@@ -653,8 +657,8 @@ async fn invite(
     Ok(())
 }
 
-/// The token that a start prints. Only the cluster's first start makes one, so that a restart
-/// undoes no revocation.
+/// Returns the join token to print at startup. Only the cluster's first start creates one, so that
+/// a restart does not undo a revocation.
 async fn invitation(
     connection: &Connection,
     data_dir: Option<&Path>,
@@ -681,8 +685,8 @@ async fn invitation(
     Ok(Some(token))
 }
 
-/// Keeps this member's credentials and the servers of all members in the kubeconfig, for ever.
-/// First writes the context, if a full disk prevented that.
+/// Keeps this member's credentials and the list of servers up to date in the kubeconfig. Never
+/// returns. If a full disk prevented writing the context, retries that first.
 async fn follow_cluster(
     cluster: &Cluster,
     path: &Path,
@@ -697,7 +701,7 @@ async fn follow_cluster(
         written = kubeconfig::write(path, entry, owner).ok();
     };
     let connection = Connection::inside(cluster);
-    // A context with another token is the user's own work.
+    // A context with a different token was edited by the user, so leave it alone.
     let ours = |token: &str| {
         let contexts = kubeconfig::find(path).unwrap_or_default();
         contexts
@@ -749,6 +753,7 @@ async fn follow_cluster(
                 known = servers;
             }
         }
+        // Wake up early if the keys change, because the kubeconfig's token then stops working.
         let _ = tokio::time::timeout(
             MEMBERS_INTERVAL,
             program::until_keys_change(cluster, &token),
@@ -771,7 +776,7 @@ fn stopped(cluster: &Cluster, data_dir: Option<&Path>) -> Result<()> {
     Ok(())
 }
 
-/// Ctrl-C, SIGTERM, or `coracle down`.
+/// Waits for Ctrl-C, SIGTERM or `coracle down`.
 async fn stop_signal(cluster: &Cluster, interrupt: impl Future<Output = ()>) {
     tokio::select! {
         () = interrupt => {}
@@ -800,8 +805,8 @@ pub(super) async fn apply(connection: &Connection, objects: &Manifest) -> Result
     .await
 }
 
-/// Whether the cluster holds a node port on this machine. A member opens the port a moment after
-/// the Service is there.
+/// Returns whether the cluster has opened a node port on this machine. It retries, because the port
+/// opens shortly after the Service is created.
 async fn is_open(connection: &Connection, port: u16) -> Result<bool> {
     for _ in 0..PORT_TRIES {
         let open = connection.call(ListPorts, &(), &()).await?;
@@ -842,7 +847,7 @@ pub(super) async fn say_addresses(
     Ok(())
 }
 
-/// Says how to reach what runs beside this server.
+/// Prints how to reach the cluster's Services and how to use kubectl.
 async fn reach(
     connection: &Connection,
     server: &str,

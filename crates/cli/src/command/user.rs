@@ -1,5 +1,5 @@
-//! `coracle user`: a kubeconfig for a teammate, with a certificate in that user's name and
-//! optionally a namespace; and its revocation.
+//! `coracle user`: creates a kubeconfig with a client certificate, and optionally a namespace, for
+//! another user. Also revokes that user's certificates.
 
 use std::path::PathBuf;
 
@@ -15,7 +15,7 @@ use crate::connection::{self, Connection, encode};
 use crate::kubeconfig;
 use crate::terminal::{note, say};
 
-/// The label with a namespace's level of Pod Security.
+/// The label that sets a namespace's Pod Security level.
 const ENFORCE: &str = "pod-security.kubernetes.io/enforce";
 
 pub(crate) async fn run(command: UserCommand) -> Result<()> {
@@ -54,6 +54,7 @@ async fn add(add: UserAdd) -> Result<()> {
     }
     let entry = connection::entry(&add.which).await?;
     let connection = Connection::to(&entry)?;
+    // The private key is generated here and never sent to the server.
     let request = coracle::program::CertificateRequest::generate()?;
     let body = UserRequest {
         days: Some(add.days.into()),
@@ -87,8 +88,8 @@ async fn add(add: UserAdd) -> Result<()> {
     Ok(())
 }
 
-/// Makes a user the admin of a namespace. The level comes before the role, so the user never has an
-/// unrestricted namespace.
+/// Makes a user the admin of a namespace. The Pod Security level is set before the role is bound,
+/// so that the user never has an unrestricted namespace.
 async fn give(connection: &Connection, user: &str, namespace: &str) -> Result<()> {
     if ["kube-system", "kube-public", "kube-node-lease"].contains(&namespace) {
         bail!("the namespace {namespace} belongs to the cluster itself; name another one");
@@ -107,6 +108,7 @@ async fn give(connection: &Connection, user: &str, namespace: &str) -> Result<()
         Some(label) => label.parse().unwrap_or(PodSecurityLevel::Restricted),
         None => connection.call(GetSettings, &(), &()).await?.pod_security,
     };
+    // Raise the level to baseline, but never lower a stricter one.
     let level = before.max(PodSecurityLevel::Baseline).as_str();
     let metadata = json!({"name": namespace, "labels": {ENFORCE: level}});
     apply(

@@ -1,5 +1,5 @@
-//! `coracle volume`: orders the move or the restore of a claim, and waits for the node that carries
-//! it out.
+//! `coracle volume`: requests the move or restore of a claim, and waits for the node that performs
+//! it.
 
 use std::io::Read as _;
 use std::path::Path;
@@ -23,8 +23,7 @@ use crate::terminal::{note, say};
 
 const MERGE: &str = "application/merge-patch+json";
 const POLL: Duration = Duration::from_millis(200);
-/// How long the command waits for a new claim's volume, and for the old node's removal of its
-/// folder.
+/// How long to wait for a new claim's volume, and for the old node to remove its directory.
 const SHORT_WAIT: Duration = Duration::from_secs(30);
 
 pub(crate) async fn run(command: Volume) -> Result<()> {
@@ -33,7 +32,7 @@ pub(crate) async fn run(command: Volume) -> Result<()> {
             let connection = connection::connect(&claim.which).await?;
             let volume = volume_of(&connection, &claim).await?;
             let order = match PersistentVolume(&volume).pending_move() {
-                // The same command again only waits.
+                // The same move is already in progress, so just wait for it.
                 Some(order) if order.to == to && !order.restores => order,
                 None if PersistentVolume(&volume).local_node() == Some(to.as_str()) => {
                     say(&format!(
@@ -140,6 +139,7 @@ async fn restore(
         restores: true,
         force,
     };
+    // Upload the archive first, so that a failed upload leaves the claim untouched.
     let mut offset = 0;
     loop {
         let mut piece = Vec::new();
@@ -165,12 +165,13 @@ async fn restore(
     if !is_bound {
         bind(&connection, claim, &saved, present.is_some(), &order.to).await?;
     }
+    // Check again, because the volume or the node may have changed during the upload.
     let volume = volume_of(&connection, claim).await?;
     check(&connection, &volume, &order.to).await?;
     give(&connection, &volume, &order).await?;
     let volume = wait(&connection, claim, &order).await?;
     if PersistentVolume(&volume).awaits_restore() {
-        // A node of an earlier version does not know the annotation, and leaves it.
+        // A node running an older version does not know the annotation and leaves it in place.
         annotate(&connection, &volume, json!({AWAITS_RESTORE: null})).await?;
     }
     say(&format!(
@@ -193,8 +194,8 @@ async fn restore(
     Ok(())
 }
 
-/// Gives a claim an empty volume on a node, which no pod can use before the restore. A claim that
-/// is gone is created as the backup has it.
+/// Binds a claim to an empty volume on a node, which no pod can use before the restore. A deleted
+/// claim is recreated from the backup.
 async fn bind(
     connection: &Connection,
     claim: &Claim,
@@ -227,13 +228,14 @@ async fn bind(
     let began = Instant::now();
     loop {
         match volume_of(connection, claim).await {
-            // The node's own writes to a new volume would conflict with the order.
+            // Wait until the node has finished its own writes to the new volume, which would
+            // conflict with the restore request.
             Ok(volume)
                 if annotation(&volume, FOLDER).is_some()
                     && volume["status"]["phase"] == "Bound" =>
             {
-                // The volume has inherited the annotation. A copy of the claim's manifest must not
-                // wait for a restore.
+                // The volume has inherited the annotation. Remove it from the claim, so that a copy
+                // of the claim's manifest does not wait for a restore.
                 let patch = json!({"metadata": {"annotations": {AWAITS_RESTORE: null}}});
                 return connection
                     .json(Method::PATCH, &claim_path(claim), MERGE, &patch)
@@ -250,7 +252,7 @@ async fn bind(
     }
 }
 
-/// Refuses a node that would never carry out an order, and a volume that has one already.
+/// Rejects a node that would never perform a move, and a volume that already has one pending.
 async fn check(connection: &Connection, volume: &Value, to: &str) -> Result<()> {
     if let Some(order) = PersistentVolume(volume).pending_move() {
         bail!(
@@ -282,7 +284,7 @@ async fn give(connection: &Connection, volume: &Value, order: &Move) -> Result<(
     .await
 }
 
-/// Waits until the order is carried out, and returns the volume.
+/// Waits until the move or restore has finished, and returns the volume.
 async fn wait(connection: &Connection, claim: &Claim, order: &Move) -> Result<Value> {
     let Claim {
         name, namespace, ..
@@ -339,7 +341,7 @@ async fn volume_of(connection: &Connection, claim: &Claim) -> Result<Value> {
     Ok(volume)
 }
 
-/// Changes annotations, unless the volume has changed since it was read.
+/// Patches annotations. Fails if the volume has changed since it was read.
 async fn annotate(connection: &Connection, volume: &Value, annotations: Value) -> Result<()> {
     let path = format!(
         "/api/v1/persistentvolumes/{}",

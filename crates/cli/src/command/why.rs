@@ -1,4 +1,4 @@
-//! `coracle why`: prints a member's explanation of an object, the cause first.
+//! `coracle why`: prints a member's explanation of an object's state, starting with the cause.
 
 use anyhow::Result;
 use coracle::why::{Explanation, Moment, Verdict, relative};
@@ -79,7 +79,8 @@ fn section(title: &str, lines: &[String]) {
     }
 }
 
-/// The names of pods are long, so an object is named only where it differs from the line before.
+/// Formats a timeline. Pod names are long, so an object is named only when it differs from the
+/// previous line's.
 fn history(moments: &[Moment], now: &str) -> Vec<String> {
     let mut lines = Vec::new();
     for run in moments.chunk_by(|one, next| one.object == next.object) {

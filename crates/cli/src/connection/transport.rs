@@ -50,7 +50,7 @@ fn root_cause(mut error: &dyn Error) -> String {
     error.to_string()
 }
 
-/// The way to one member.
+/// The transport to one member.
 pub(super) enum Transport {
     InProcess(InProcessClient),
     Network(Box<HttpClient>),
@@ -86,8 +86,8 @@ pub(super) struct HttpClient {
     endpoint: Endpoint,
     url: Uri,
     authority: Authority,
-    /// The connection of the last request. Commands poll, and would otherwise shake hands each
-    /// time.
+    /// The connection of the last request. Commands poll, and would otherwise repeat the handshake
+    /// each time.
     idle: Mutex<Option<Sender>>,
 }
 

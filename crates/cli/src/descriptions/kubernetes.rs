@@ -3,7 +3,7 @@
 use schemars::SchemaGenerator;
 use serde_json::{Map, Value};
 
-/// The schemas of the served kinds, and of all types that those contain, by their full names.
+/// Returns the schemas of the served kinds and of all types that they contain, by full name.
 fn schemas() -> Map<String, Value> {
     let mut generator = SchemaGenerator::default();
     macro_rules! add {
@@ -46,7 +46,7 @@ fn schemas() -> Map<String, Value> {
     generator.take_definitions(false)
 }
 
-/// The descriptions in the form of a `DescriptionTable`, under a megabyte of text.
+/// Returns the descriptions in the format of a `DescriptionTable`. The text is under a megabyte.
 pub(crate) fn text() -> String {
     let mut text = String::new();
     for (name, schema) in schemas() {
@@ -110,8 +110,8 @@ mod tests {
             selector.starts_with("NodeSelector is a selector which must be true"),
             "{selector}"
         );
-        // A description of several lines, one with quotes, and a property named like a keyword of
-        // schemas.
+        // Covers a multi-line description, one with quotes, and a property named like a schema
+        // keyword.
         assert!(
             table
                 .find("io.k8s.apimachinery.pkg.api.resource.Quantity", None)

@@ -1,4 +1,4 @@
-//! What `kubectl explain` shows in a build without Kubernetes' descriptions.
+//! Placeholders that `kubectl explain` shows in a build without Kubernetes' descriptions.
 
 use coracle::api::schema::Schema;
 

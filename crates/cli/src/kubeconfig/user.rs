@@ -1,4 +1,4 @@
-//! Reads the kubeconfig of a user other than the administrator, such as a file of
+//! Reads the kubeconfig of a user other than the administrator, such as one from
 //! `coracle user add`.
 //!
 //! The user may have edited the file, so this module follows kubectl for every kind of credential
@@ -73,7 +73,7 @@ struct Variable {
     value: String,
 }
 
-/// What a plugin prints.
+/// The output of a credential plugin.
 #[derive(Deserialize)]
 struct ExecCredential {
     status: Credentials,
@@ -94,7 +94,7 @@ pub(crate) fn current_endpoint(path: &Path) -> Result<Option<Endpoint>> {
     if text(&config, "current-context") != CONTEXT {
         return Ok(None);
     }
-    // A kubeconfig's relative paths start at its own directory.
+    // Relative paths in a kubeconfig are resolved against its directory.
     let directory = path.parent().unwrap_or(Path::new(""));
     endpoint(&config, directory)
         .map(Some)
@@ -140,7 +140,7 @@ fn endpoint(config: &Map<String, Value>, directory: &Path) -> Result<Endpoint> {
     if let Some(token) = &credentials.token {
         headers.insert(AUTHORIZATION, bearer(token)?);
     }
-    // Without this header the server would act for another user than the file asks for.
+    // Without this header, requests would run as a different user than the kubeconfig specifies.
     if let Some(name) = &user.impersonate {
         headers.insert("impersonate-user", name.parse()?);
     }
@@ -168,7 +168,7 @@ fn pem<'a>(name: &'static str, text: &'a str) -> Pem<'a> {
     Pem { name, text }
 }
 
-/// A text that is given in base64, or else in a file.
+/// Decodes an inline base64 value, or else reads the value from a file.
 fn inline_or_file(
     inline: Option<&str>,
     file: Option<&Path>,
@@ -212,7 +212,8 @@ impl User {
 }
 
 impl Plugin {
-    /// Runs the plugin once. A command finishes long before its credentials expire.
+    /// Runs the plugin once. There is no refresh, because a command finishes long before its
+    /// credentials expire.
     fn run(&self, directory: &Path, cluster: &Cluster, ca: Option<&str>) -> Result<Credentials> {
         let is_interactive = self.interactive_mode.as_deref() != Some("Never");
         let mut spec = json!({ "interactive": is_interactive });

@@ -1,7 +1,7 @@
 //! DaemonSets: one pod on each node that the template fits.
 //!
-//! A pod names its node in a node affinity and passes the scheduler, which checks resources and
-//! ports, and may preempt. Source of the rules:
+//! Each pod names its node in a node affinity and goes through the scheduler, which checks
+//! resources and ports and may preempt other pods. The rules follow
 //! <https://kubernetes.io/docs/concepts/workloads/controllers/daemonset/>.
 
 mod placement;
@@ -33,7 +33,6 @@ const KIND: Kind = Kind {
     failed_reason: "FailedDaemonPod",
 };
 
-/// The DaemonSet controller.
 #[derive(Debug)]
 pub(crate) struct DaemonSetController {
     rng: Rng,
@@ -41,7 +40,7 @@ pub(crate) struct DaemonSetController {
 }
 
 impl DaemonSetController {
-    /// A controller that draws pod names from `rng`.
+    /// Creates a controller that generates pod names from `rng`.
     pub(crate) fn new(rng: Rng) -> Self {
         Self {
             rng,
@@ -80,7 +79,8 @@ impl Controller for DaemonSetController {
                 decide(round, &mut self.rng, batches, actions)
             });
         if outcome.actions.is_empty() {
-            // A set without pods still reads every node.
+            // Even a set without pods reads every node, so its pause must scale with the node
+            // count.
             outcome.rest = outcome
                 .rest
                 .max(REST_PER_POD * context.view.count(&NODES, None) as u32);
@@ -101,10 +101,11 @@ fn hash(revision: &Revision) -> &str {
 #[derive(Default)]
 struct Slot<'a> {
     node: &'a str,
-    /// The active pod of an earlier template, and the one of the newest. Only a surge has both.
+    /// The active pod of an earlier template; `new` is that of the newest. A node has both only
+    /// during a surge.
     old: Option<&'a PodEntry>,
     new: Option<&'a PodEntry>,
-    /// A terminating pod, or a failed one in its back-off, keeps a new pod away.
+    /// Whether a terminating pod, or a failed pod in backoff, prevents the creation of a new one.
     is_blocked: bool,
 }
 
@@ -164,8 +165,8 @@ impl<'a> Plan<'a> {
         slot
     }
 
-    /// Deletes old pods, so that at most `most` nodes lack an available pod. An unavailable old pod
-    /// always goes.
+    /// Deletes old pods so that at most `most` nodes lack an available pod. Unavailable old pods
+    /// are always deleted.
     fn replace(&mut self, round: &Round<'_>, slots: &[Slot<'a>], most: usize) {
         let down = slots
             .iter()
@@ -182,8 +183,8 @@ impl<'a> Plan<'a> {
         );
     }
 
-    /// Starts a new pod beside the old one on at most `most` nodes. The old pod goes when the new
-    /// one is available.
+    /// Starts a new pod next to the old one on at most `most` nodes. The old pod is deleted once
+    /// the new one is available.
     fn surge(&mut self, round: &Round<'_>, slots: &[Slot<'a>], mut most: usize) {
         let mut waiting = Vec::new();
         for slot in slots {
@@ -191,10 +192,13 @@ impl<'a> Plan<'a> {
             match slot.new {
                 Some(new) if round.is_available(new) || !old.pod.is_ready() => {
                     self.delete.push(old);
-                    // The deletion may be refused, so the node counts until it has happened.
+                    // The deletion may be rejected, so the node counts against the limit until it
+                    // has happened.
                     most = most.saturating_sub(1);
                 }
                 None if !slot.is_blocked && round.is_available(old) => waiting.push(slot.node),
+                // The old pod is unavailable anyway, so replacing it does not count against the
+                // limit.
                 None if !slot.is_blocked => self.create.push(slot.node),
                 _ => most = most.saturating_sub(1),
             }

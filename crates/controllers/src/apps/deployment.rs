@@ -1,7 +1,7 @@
-//! Deployments: ReplicaSets that are rolled from one template to the next.
+//! Deployments: rollouts from one pod template to the next, through ReplicaSets.
 //!
-//! A reconcile moves the rollout one step and reports its status. It never takes two, because the
-//! next step depends on this one's result. The rules are those of
+//! Each reconcile advances the rollout by one step and reports its status. It never takes two
+//! steps, because the next one depends on the result of this one. The rules follow
 //! <https://kubernetes.io/docs/concepts/workloads/controllers/deployment/>.
 
 use std::sync::Arc;
@@ -25,7 +25,6 @@ mod rollout;
 mod scale;
 mod status;
 
-/// The Deployment controller.
 #[derive(Debug, Default)]
 pub(crate) struct DeploymentController;
 
@@ -54,6 +53,7 @@ impl Controller for DeploymentController {
             return refuse_to_select_everything(&object, &value);
         }
         let (sets, claims) = claim(context.view, &object, &value);
+        // Settle ownership first. The rollout continues once the view includes these patches.
         if !claims.is_empty() {
             return claims.into();
         }
@@ -74,7 +74,8 @@ impl Controller for DeploymentController {
     }
 }
 
-/// Only `Recreate` waits for pods; every other strategy uses the sets' status.
+/// Maps a pod to its Deployment if that uses `Recreate`. Only this strategy waits for pods; the
+/// others rely on the ReplicaSets' status.
 fn recreating_deployment_of_pod(view: &View, pod: &Object) -> Vec<ObjectKey> {
     let recreating = || {
         let set = view.by_uid(&pod.metadata().controller()?.uid)?;
@@ -102,8 +103,8 @@ fn refuse_to_select_everything(object: &Object, value: &Value) -> Outcome {
     actions.into()
 }
 
-/// The deployment's sets, oldest first; strays that its selector matches are adopted, sets that no
-/// longer match released.
+/// Returns the Deployment's ReplicaSets, oldest first, and the patches that adopt matching orphans
+/// and release sets that no longer match.
 fn claim(view: &View, object: &Object, value: &Value) -> (Vec<ReplicaSet>, Vec<Action>) {
     let selector = selector_of(value);
     let own = &object.metadata().uid;
@@ -144,14 +145,14 @@ fn claim(view: &View, object: &Object, value: &Value) -> (Vec<ReplicaSet>, Vec<A
     (sets, claims)
 }
 
-/// A set of the deployment.
+/// A ReplicaSet of the Deployment.
 #[derive(Clone, Debug)]
 struct ReplicaSet {
     object: Arc<Object>,
     value: Arc<Value>,
     /// `spec.replicas` as stored.
     replicas: i64,
-    /// `spec.replicas` as this reconcile wants it.
+    /// The `spec.replicas` that this reconcile wants.
     target: i64,
 }
 
@@ -175,8 +176,8 @@ impl ReplicaSet {
         Workload(&self.value).status()
     }
 
-    /// The available pods that stay. After a set shrinks, its status still counts the pods that it
-    /// is about to delete.
+    /// Returns the number of available pods that will remain. After a set is scaled down, its
+    /// status still counts the pods that it is about to delete.
     fn available(&self) -> i64 {
         self.status().available_replicas().min(self.replicas)
     }
@@ -190,14 +191,14 @@ struct Rollout<'a> {
     value: &'a Value,
     /// Every set, oldest first.
     sets: Vec<ReplicaSet>,
-    /// Which of the sets has the deployment's template.
+    /// The index of the set that has the Deployment's current template.
     new: Option<usize>,
     replicas: i64,
     max_surge: i64,
     max_unavailable: i64,
     conditions: Vec<Value>,
     actions: Vec<Action>,
-    /// The patch of the deployment's own revision, the last of all.
+    /// The patch of the Deployment's own revision annotation, which is sent last.
     numbering: Option<Action>,
     /// The set whose creation the status announces.
     announced: Option<ObjectKey>,
@@ -234,7 +235,7 @@ impl<'a> Rollout<'a> {
         }
     }
 
-    /// One step of the rollout, and the status behind it.
+    /// Advances the rollout by one step and reports the resulting status.
     fn step(&mut self) {
         if self.object.is_terminating() {
             return self.report();
@@ -269,7 +270,7 @@ impl<'a> Rollout<'a> {
         self.spec().paused()
     }
 
-    /// A set with pods that was sized for another number of replicas.
+    /// Whether a set with pods was sized for a different replica count than the Deployment now has.
     fn was_scaled(&self) -> bool {
         let wanted = self.replicas;
         self.sets.iter().filter(|set| set.replicas > 0).any(|set| {
@@ -289,8 +290,8 @@ impl<'a> Rollout<'a> {
         self.sets.iter().map(|set| set.target).sum()
     }
 
-    /// Writes the sizes that differ, with the annotations that later tell a scaled deployment from
-    /// a rolling one.
+    /// Patches the sets whose size changes, and records the annotations that later distinguish
+    /// scaling from a rollout.
     fn apply_targets(&mut self) {
         let mut actions = Vec::new();
         for set in &self.sets {
@@ -330,7 +331,7 @@ impl<'a> Rollout<'a> {
 
     fn deadline(&self) -> Option<std::time::Duration> {
         let seconds = u64::try_from(self.spec().progress_deadline_seconds()?).ok()?;
-        // The largest value means none.
+        // As in Kubernetes, `i32::MAX` means no deadline.
         (seconds != i32::MAX as u64).then(|| std::time::Duration::from_secs(seconds))
     }
 
@@ -340,7 +341,8 @@ impl<'a> Rollout<'a> {
         self.outcome
     }
 
-    /// The name of the set that conditions speak of, or of the deployment before there is one.
+    /// Returns the subject of condition messages: the new set, or the Deployment if there is none
+    /// yet.
     fn subject(&self) -> String {
         match self.new {
             Some(index) => format!("ReplicaSet {:?}", self.sets[index].object.key().name),

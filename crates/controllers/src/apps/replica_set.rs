@@ -1,4 +1,4 @@
-//! ReplicaSets and ReplicationControllers: as many pods as asked for, no more and no fewer.
+//! ReplicaSets and ReplicationControllers: keeps exactly the requested number of pods.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -24,14 +24,14 @@ mod surplus;
 /// How long the status of a large set may lag behind its pods.
 const STATUS_LAG_MAX: Duration = Duration::from_secs(1);
 
-/// The controller's memory of a set between reconciles.
+/// The state that the controller keeps for a set between reconciles.
 #[derive(Debug, Default)]
 struct Progress {
     batches: Batches,
-    /// Pods that failed as soon as they were there.
+    /// The backoff for pods that fail immediately after creation.
     hold: Hold,
     ranking: Ranking,
-    /// When the status goes before a full batch.
+    /// The time after which the status is sent ahead of a full batch.
     status_due: Instant,
 }
 
@@ -46,7 +46,7 @@ pub(crate) struct ReplicaSetController {
 }
 
 impl ReplicaSetController {
-    /// A controller that draws pod names from `rng`.
+    /// Creates a ReplicaSet controller that generates pod names from `rng`.
     pub(crate) fn new(rng: Rng) -> Self {
         let watches = vec![
             Watch::own(REPLICA_SETS),
@@ -63,7 +63,7 @@ impl ReplicaSetController {
         }
     }
 
-    /// The same for ReplicationControllers.
+    /// Creates a controller for ReplicationControllers.
     pub(crate) fn of_replication_controllers(rng: Rng) -> Self {
         let watches = vec![
             Watch::own(REPLICATION_CONTROLLERS),
@@ -102,6 +102,8 @@ impl Controller for ReplicaSetController {
             finalizer: None,
         };
         let mut actions = set.claims(context.pods);
+        // Settle ownership first, because the counts below are wrong until these patches are
+        // applied.
         if !actions.is_empty() {
             return actions.into();
         }
@@ -136,7 +138,8 @@ impl Controller for ReplicaSetController {
             );
         let status = status::of(context, &object, &value, &counts);
         let requeue_after = [counts.next, held].into_iter().flatten().min();
-        // A full batch and its Events leave no room for a status behind them.
+        // A full batch and its Events leave no room for the status, so an overdue status goes
+        // first.
         let is_overdue = actions.len() >= ACTIONS_MAX && context.now.mono >= progress.status_due;
         let place = if is_overdue {
             before_scaling

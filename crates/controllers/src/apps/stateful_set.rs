@@ -40,7 +40,6 @@ const KIND: Kind = Kind {
     failed_reason: "RecreatingFailedPod",
 };
 
-/// The StatefulSet controller.
 #[derive(Debug, Default)]
 pub(crate) struct StatefulSetController(Slotted);
 
@@ -99,7 +98,7 @@ impl Controller for StatefulSetController {
     }
 }
 
-/// The parts of a name such as `web-2`.
+/// Splits a name such as `web-2` into its prefix and ordinal.
 fn split(key: &ObjectKey) -> Option<(&str, i64)> {
     let (start, digits) = key
         .name
@@ -112,7 +111,7 @@ fn set_named(view: &View, namespace: &str, name: &str) -> Option<ObjectKey> {
     Some(ObjectKey::new(STATEFUL_SETS, namespace, name)).filter(|key| view.object(key).is_some())
 }
 
-/// A pod concerns its controller, and the set that needs its name.
+/// Maps a pod to its controlling set, and to the set that needs the pod's name.
 fn sets_of_pod(view: &View, pod: &Object) -> Vec<ObjectKey> {
     let named = split(pod.key()).and_then(|(name, _)| set_named(view, &pod.key().namespace, name));
     named
@@ -126,7 +125,8 @@ struct Ordinals<'a> {
     round: &'a Round<'a>,
     spec: WorkloadSpec<'a>,
     pods: BTreeMap<i64, &'a PodEntry>,
-    /// It may hold two billion ordinals, so each walk over it stops at the first missing pods.
+    /// The desired ordinals. There may be two billion, so every iteration must stop at the first
+    /// missing pods.
     wanted: Range<i64>,
     /// The ordinals below this one stay at the current revision.
     partition: i64,
@@ -191,9 +191,10 @@ impl<'a> Ordinals<'a> {
             surplus.extend(self.next_to_update());
             surplus
         } else if self.first_unavailable().is_some() {
+            // `OrderedReady` neither scales down nor updates while a desired pod is unavailable.
             Vec::new()
         } else if let Some(highest) = surplus.pop() {
-            // An unavailable pod goes only if it is the last unavailable one.
+            // An unavailable pod is deleted only if it is the only unavailable one.
             let may_go = self.is_available(highest)
                 || surplus.iter().all(|ordinal| self.is_available(*ordinal));
             Vec::from_iter(may_go.then_some(highest))
@@ -205,7 +206,8 @@ impl<'a> Ordinals<'a> {
             .rev()
             .map(|ordinal| self.pods[ordinal])
             .filter(|entry| entry.is_active());
-        // A claim gets its owner before its pod goes. The write to the claim wakes the set again.
+        // A claim must get its owner before its pod is deleted. The write to the claim triggers
+        // another reconcile.
         let may_go = |entry: &&PodEntry| {
             split(entry.object.key()).is_none_or(|(_, ordinal)| self.has_right_owners(ordinal))
         };
@@ -218,8 +220,8 @@ impl<'a> Ordinals<'a> {
             .collect()
     }
 
-    /// The highest outdated pod, once all pods above it are available. Both management policies
-    /// update one pod at a time.
+    /// Returns the highest outdated ordinal, once all pods above it are available. Both management
+    /// policies update one pod at a time.
     fn next_to_update(&self) -> Option<i64> {
         if self.spec.update_strategy().r#type() == "OnDelete" {
             return None;
@@ -261,7 +263,7 @@ impl<'a> Ordinals<'a> {
             &mut creations,
         );
         actions.extend(obstacle.map(|message| warning(set.object, "FailedCreate", message)));
-        // A pod without a node may wait for a claim that was deleted after the pod's creation.
+        // An unscheduled pod may be waiting for a claim that was deleted after the pod was created.
         let unplaced = self
             .pods
             .range(self.wanted.clone())
@@ -275,7 +277,8 @@ impl<'a> Ordinals<'a> {
             .chain(new)
             .flat_map(|ordinal| self.missing_claims(ordinal));
         let claims: Vec<Action> = claims.take(ACTIONS_MAX).collect();
-        // A full list may lack some claims of the new pods.
+        // A truncated list may lack claims of the new pods, so those pods wait for the next
+        // reconcile.
         if claims.len() == ACTIONS_MAX {
             creations.clear();
         }
@@ -286,7 +289,7 @@ impl<'a> Ordinals<'a> {
         }));
     }
 
-    /// Why the pod of an ordinal cannot be created now.
+    /// Returns the reason why the pod for an ordinal cannot be created now, if any.
     fn obstacle(&self, ordinal: i64) -> Option<String> {
         if self
             .round
@@ -326,7 +329,8 @@ impl<'a> Ordinals<'a> {
         (key, pod)
     }
 
-    /// A Service selects a single pod by these labels, so an adopted or edited pod gets them too.
+    /// Restores the identity labels of adopted or edited pods. A Service can select a single pod by
+    /// them.
     fn restore_labels(&self) -> impl Iterator<Item = Action> {
         let wrong = self
             .pods

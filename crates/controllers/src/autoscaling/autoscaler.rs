@@ -1,5 +1,5 @@
-//! HorizontalPodAutoscalers. A round takes two reconciles: the first asks the metrics APIs, and the
-//! second decides.
+//! HorizontalPodAutoscalers. A round takes two reconciles: the first queries the metrics APIs, and
+//! the second decides.
 //!
 //! Source:
 //! <https://kubernetes.io/docs/tasks/run-application/horizontal-pod-autoscale/#algorithm-details>.
@@ -31,22 +31,21 @@ const PERIOD: Duration = Duration::from_secs(15);
 const ABLE: &str = "AbleToScale";
 const ACTIVE: &str = "ScalingActive";
 
-/// The controller of HorizontalPodAutoscalers.
 #[derive(Debug, Default)]
 pub(crate) struct AutoscalerController {
     states: BTreeMap<ObjectKey, State>,
     selectors: Selectors,
 }
 
-/// The memory of one autoscaler. A new leader starts without it, and so waits a whole window before
-/// it scales down.
+/// The in-memory state of one autoscaler. A new leader starts without it, and so waits a whole
+/// stabilization window before scaling down.
 #[derive(Debug, Default)]
 struct State {
     uid: Option<Uid>,
-    /// The spec of the last round: the kind has no generation.
+    /// The spec in the last round, kept to detect changes because this kind has no generation.
     spec: Value,
     next_round: Instant,
-    /// The answers of this round, by the index of their metric.
+    /// The metrics responses of this round, by metric index.
     answers: BTreeMap<usize, Response>,
     /// The last change of the scale with its reason, as Events quote it.
     change: String,
@@ -70,6 +69,7 @@ impl Controller for AutoscalerController {
         let state = self.states.entry(key.clone()).or_default();
         let now = context.now.mono;
         let spec = HorizontalPodAutoscaler(&value).spec();
+        // The history of a recreated autoscaler, or of another target, says nothing about this one.
         if state.uid != object.metadata().uid
             || HorizontalPodAutoscalerSpec(&state.spec).scale_target_ref()
                 != spec.scale_target_ref()
@@ -99,6 +99,7 @@ impl Controller for AutoscalerController {
             .iter()
             .find(|failure| failure.target != *key)
         {
+            // The rescale was rejected, so it must not count against the rate limits.
             state.history.undo_change();
             let message = format!(
                 "the HPA controller was unable to update the target scale: {}",
@@ -115,7 +116,8 @@ impl Controller for AutoscalerController {
         if !round.conditions.is_empty() {
             round.status["conditions"] = round.conditions.into();
         }
-        // The status announces a new size only if the target has it.
+        // Write the status after the rescale, so that it reports a new size only if the target has
+        // it.
         let scaled = round
             .actions
             .iter()
@@ -155,7 +157,7 @@ impl Controller for AutoscalerController {
     }
 }
 
-/// One decision as it comes together.
+/// A scaling decision in progress.
 struct Round<'a> {
     context: Context<'a>,
     object: &'a Object,
@@ -166,7 +168,7 @@ struct Round<'a> {
 }
 
 impl Round<'_> {
-    /// Decides, or returns the requests for the metrics that the decision needs.
+    /// Makes the decision, or returns the metrics requests that it needs first.
     fn run(&mut self, state: &mut State, selectors: &mut Selectors) -> Option<Vec<Action>> {
         let view = self.context.view;
         let key = self.object.key();
@@ -264,7 +266,7 @@ impl Round<'_> {
         None
     }
 
-    /// Scales to the largest size that a metric asks for, as far as the behavior allows.
+    /// Scales to the largest size that any metric proposes, within the limits of `spec.behavior`.
     fn follow(&mut self, state: &mut State, metrics: &[Metric<'_>], target: &Target<'_>) {
         let mut statuses = Vec::new();
         let mut proposals = Vec::new();
@@ -286,7 +288,7 @@ impl Round<'_> {
         }
         self.status["currentMetrics"] = statuses.into();
         let current = target.scale.desired;
-        // A metric that is missing might have asked for more, so the others may not scale down.
+        // A missing metric might have proposed more replicas, so the others must not scale down.
         let largest = proposals
             .into_iter()
             .max()
@@ -363,6 +365,7 @@ impl Round<'_> {
     }
 
     fn fail(&mut self, condition: &str, reason: &'static str, message: &str) {
+        // Emit the Event only for a new message, not on every round.
         if !self
             .conditions
             .iter()

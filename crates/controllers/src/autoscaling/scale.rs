@@ -1,4 +1,4 @@
-//! The scale of any object that has the subresource, read from the view.
+//! Reads the scale of any object with a `/scale` subresource directly from the view.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use crate::object::{read, selector_of, value_of};
 
-/// An object's size, from 0 to `i32::MAX`, and its pods.
+/// An object's replica counts, from 0 to `i32::MAX`, and the selector of its pods.
 #[derive(Debug)]
 pub(crate) struct Scale {
     pub(crate) object: Arc<Object>,
@@ -20,7 +20,7 @@ pub(crate) struct Scale {
 }
 
 impl Scale {
-    /// The scale of the object that a reference names. The error is a sentence for a condition.
+    /// Returns the scale of the referenced object. The error is a message for a condition.
     pub(crate) fn of(
         view: &View,
         namespace: &str,

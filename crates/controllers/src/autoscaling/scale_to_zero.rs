@@ -1,8 +1,8 @@
-//! Stops idle Deployments. Each running one has a timer, and only its end makes the leader ask the
-//! members for their traffic.
+//! Scales idle Deployments to zero. Each running Deployment has a timer, and the leader asks the
+//! members about their traffic only when one expires.
 //!
-//! The member that gets the next connection starts the Deployment again. A new leader starts all
-//! timers anew.
+//! The member that receives the next connection scales the Deployment up again. A new leader
+//! restarts all timers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,10 +17,10 @@ use coracle_store::View;
 use crate::object::{notice, value_of, warning};
 use crate::{Action, Context, Controller, Failure, Outcome, Patch, Watch};
 
-/// The least time between two questions to the members, however many timers end.
+/// The minimum time between two queries to the members, however many timers expire.
 const ASK_REST: Duration = Duration::from_millis(250);
-/// How many Deployments one answer decides. Their writes go out together, while the answer is
-/// fresh.
+/// The maximum number of Deployments decided by one response. Their writes are sent together, while
+/// the response is fresh.
 const BATCH_MAX: usize = 100;
 const FAILED: &str = "FailedScaleToZero";
 
@@ -28,16 +28,17 @@ const FAILED: &str = "FailedScaleToZero";
 #[derive(Debug, Default)]
 pub(crate) struct ScaleToZeroController {
     timers: BTreeMap<ObjectKey, Timer>,
-    /// The time of the last question.
+    /// The time of the last query.
     asked: Option<Instant>,
 }
 
 #[derive(Debug)]
 struct Timer {
-    /// The Deployment at the timer's start. A new generation gets a new timer.
+    /// The Deployment as it was when the timer started. A new generation gets a new timer.
     scaled: Scaled,
     end: Instant,
-    /// The answer since the timer's end. It is `None` inside if a living member did not answer.
+    /// The response received since the timer expired. The inner value is `None` if a live member
+    /// did not respond.
     answer: Option<Arc<Option<IdleTimes>>>,
 }
 
@@ -100,6 +101,7 @@ impl Controller for ScaleToZeroController {
                 .ok()
                 .filter(|_| response.is_success()),
         );
+        // The response is valid only for timers that had expired when the query was sent.
         let mut due: Vec<_> = self
             .timers
             .values_mut()
@@ -114,7 +116,8 @@ impl Controller for ScaleToZeroController {
     }
 
     fn report(&self, object: &Object, failure: &Failure) -> Option<Action> {
-        // The write also fails after a user's change, which is no news.
+        // The write also fails if a user has just changed the Deployment, which is not worth a
+        // warning.
         let is_current = self.timers.get(object.key())?.scaled.is_current(object);
         is_current.then(|| warning(object, FAILED, &failure.status.message))
     }
@@ -124,13 +127,14 @@ impl Controller for ScaleToZeroController {
     }
 }
 
-/// Stops the Deployment if it is idle. Also returns the time until the next question.
+/// Scales the Deployment to zero if it is idle. Also returns the time until the next query.
 fn decide(
     view: &View,
     object: &Object,
     scaled: &Scaled,
     idle: Option<&IdleTimes>,
 ) -> (Vec<Action>, Duration) {
+    // A member that did not respond may have seen traffic, so wait for another full period.
     let Some(idle) = idle else {
         return (Vec::new(), scaled.idle_time);
     };

@@ -1,7 +1,7 @@
 //! CronJobs: a Job for each run of a schedule.
 //!
-//! A Job's name holds the minute of its run, so a new leader finds the Job of a run that the status
-//! does not show yet. Source of the rules:
+//! A Job's name encodes the minute of its run, so a new leader can find the Job of a run that the
+//! status does not show yet. The rules follow
 //! <https://kubernetes.io/docs/concepts/workloads/controllers/cron-jobs/>.
 
 #[cfg(test)]
@@ -29,21 +29,21 @@ use crate::object::{
 use crate::workload::{Owner, REST_PER_POD};
 use crate::{Action, Context, Controller, Failure, Outcome, Patch, Refusals, Verb, Watch};
 
-/// The annotation with the time of a Job's run. A Job of `kubectl create job --from` lacks it.
+/// The annotation with a Job's scheduled time. A Job created by `kubectl create job --from` does
+/// not have it.
 const SCHEDULED: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
 /// More missed runs than this get a warning, as in Kubernetes.
 const MISSED_MAX: usize = 100;
-/// How far the clocks of two leaders may differ before the controller drops a recorded run as a
-/// clock's mistake.
+/// The maximum clock skew between two leaders. A recorded run that is further in the future is
+/// discarded as a clock error.
 const CLOCK_SKEW_MAX: Duration = Duration::from_mins(10);
-/// The most entries of `status.active`: the status must fit into the object, also when no Job ever
-/// ends.
+/// The maximum length of `status.active`. The status must fit in the object even if no Job ever
+/// finishes.
 const ACTIVE_MAX: usize = 1000;
-/// How many finished Jobs one reconcile deletes. With their Events they leave room for the next
-/// run.
+/// The maximum number of finished Jobs that one reconcile deletes. The deletions and their Events
+/// must leave room for starting the next run.
 const PRUNED_MAX: usize = 40;
 
-/// The CronJob controller.
 #[derive(Debug, Default)]
 pub(crate) struct CronJobController;
 
@@ -119,12 +119,12 @@ struct OwnedJob<'a> {
 }
 
 impl OwnedJob<'_> {
-    /// `Complete` or `Failed`.
+    /// Returns `Complete` or `Failed` if the Job has finished.
     fn end(&self) -> Option<&str> {
         Job(&self.value).finished().map(Condition::r#type)
     }
 
-    /// The annotation [`SCHEDULED`].
+    /// Returns the value of the [`SCHEDULED`] annotation.
     fn scheduled(&self) -> Option<&str> {
         Job(&self.value).metadata().annotations().get(SCHEDULED)
     }
@@ -164,13 +164,13 @@ fn jobs_of<'a>(view: &'a View, owner: &Object) -> BTreeMap<&'a str, OwnedJob<'a>
 struct Round<'a> {
     owner: Owner<'a>,
     spec: CronJobSpec<'a>,
-    /// By name.
+    /// The CronJob's Jobs, by name.
     jobs: BTreeMap<&'a str, OwnedJob<'a>>,
 }
 
 impl<'a> Round<'a> {
-    /// The unfinished Jobs of the schedule. A manual Job neither blocks a run nor is replaced by
-    /// one.
+    /// Returns the unfinished scheduled Jobs. A manually created Job neither blocks a run nor is
+    /// replaced by one.
     fn active(&self) -> impl Iterator<Item = &OwnedJob<'a>> {
         self.jobs
             .values()
@@ -201,7 +201,8 @@ impl<'a> Round<'a> {
             .take(ACTIVE_MAX)
             .map(ObjectReference::name)
             .collect();
-        // A Job that this controller has replaced is older than the last run.
+        // A Job that this controller replaced is not reported as missing. Such a Job is older than
+        // the last run.
         let last_run = old.last_schedule_time().map(|run| self.job_name(run));
         let may_be_replaced = |name: &str| {
             self.spec.concurrency_policy() == "Replace" && last_run.as_deref() != Some(name)
@@ -241,7 +242,7 @@ impl<'a> Round<'a> {
             jobs.sort_by_cached_key(|job| Reverse(Job(&job.value).status().start_time()));
             surplus.extend(jobs.into_iter().skip(limit));
         }
-        // Without its Job, a run that the status lacks would start again.
+        // If the Job of an unrecorded run were deleted, that run would start again.
         let recorded = CronJob(self.owner.value).status().last_schedule_time();
         surplus.retain(|job| job.run() <= recorded);
         let batch = refusals.pick(surplus, PRUNED_MAX, |job| job.object.key());
@@ -288,7 +289,7 @@ impl<'a> Round<'a> {
         Ok((schedule, zone))
     }
 
-    /// Starts the latest run that is due. Returns the time of the next one.
+    /// Starts the latest run that is due, and returns the time of the next one.
     fn schedule(&self, now: Timestamp, actions: &mut Vec<Action>) -> Option<Timestamp> {
         let (schedule, zone) = self.timetable().map_err(|event| actions.push(event)).ok()?;
         let cron_job = CronJob(self.owner.value);
@@ -341,8 +342,8 @@ impl<'a> Round<'a> {
         next
     }
 
-    /// A run that a leader with a faster clock started and did not record. If an earlier run
-    /// replaced it, it would start twice.
+    /// Returns a run that a leader with a faster clock started but did not record. If an earlier
+    /// run replaced its Job, it would start a second time.
     fn unrecorded_run(&self, now: Timestamp) -> Option<Timestamp> {
         let ahead = self
             .active()
@@ -369,7 +370,8 @@ impl<'a> Round<'a> {
                     let message = "Not starting job because prior execution is running and concurrency policy is Forbid";
                     return actions.push(notice(self.owner.object, "JobAlreadyActive", message));
                 }
-                // A full list pushes the new Job into the next reconcile.
+                // If the deletions fill the action list, the new Job is created in the next
+                // reconcile.
                 "Replace" => {
                     replaced.extend(self.active().filter(|job| job.stays()).take(ACTIONS_MAX));
                 }
@@ -391,13 +393,14 @@ impl<'a> Round<'a> {
                 format!("Created job {name}"),
             )));
         }
+        // Record the run only after its Job exists, so that a failed creation is retried.
         actions.push(self.record(run).after([key]));
     }
 
-    /// Sets the time after which the next run is due.
+    /// Sets `lastScheduleTime`, from which the next run is computed.
     fn record(&self, run: Timestamp) -> Action {
-        // The patch names no resourceVersion. After a conflict a short Job could be gone already,
-        // and would run again.
+        // The patch has no resourceVersion precondition. By the time a conflict was retried, a
+        // short Job could already be deleted, and would run again.
         let metadata = json!({"uid": CronJob(self.owner.value).metadata().uid()});
         let patch = Patch::Merge(
             json!({"metadata": metadata, "status": {"lastScheduleTime": run.rfc3339()}}),

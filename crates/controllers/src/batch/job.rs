@@ -1,8 +1,9 @@
 //! Jobs: pods that run until enough of them have succeeded, or too many have failed.
 //!
-//! A reconcile counts the ended pods (`tally.rs`), decides whether the Job is over (`verdict.rs`),
-//! creates and deletes pods (`scale.rs`), and writes the status. Any action may fail alone, so an
-//! action depends only on the stored status, never on the one beside it. Source of the rules:
+//! A reconcile counts the terminated pods (`tally.rs`), decides whether the Job is finished
+//! (`verdict.rs`), creates and deletes pods (`scale.rs`), and writes the status. Each action can
+//! fail independently, so actions depend only on the stored status, never on the one written in the
+//! same reconcile. The rules follow
 //! <https://kubernetes.io/docs/concepts/workloads/controllers/job/>.
 
 mod policy;
@@ -37,13 +38,13 @@ use crate::{Action, Context, Controller, Outcome, Watch};
 const TRACKING: &str = "batch.kubernetes.io/job-tracking";
 /// The annotation and the label with a pod's index.
 const INDEX: &str = "batch.kubernetes.io/job-completion-index";
-/// The annotations with the numbers of counted and of ignored failures that an index had before
-/// this pod.
+/// The annotations with the number of counted and ignored failures that an index had before this
+/// pod.
 const FAILURES: &str = "batch.kubernetes.io/job-index-failure-count";
 const IGNORED_FAILURES: &str = "batch.kubernetes.io/job-index-ignored-failure-count";
 
-/// The controller's memory of a running Job. A new leader starts without it, which can shorten one
-/// back-off.
+/// The in-memory state of a running Job. A new leader starts without it, which can shorten one
+/// backoff.
 #[derive(Debug, Default)]
 struct Progress {
     uid: Option<Uid>,
@@ -59,7 +60,7 @@ pub(crate) struct JobController {
 }
 
 impl JobController {
-    /// A controller that draws pod names from `rng`.
+    /// Creates a controller that generates pod names from `rng`.
     pub(crate) fn new(rng: Rng) -> Self {
         Self {
             rng,
@@ -120,6 +121,8 @@ impl Controller for JobController {
         progress.batches.report(context, &job, &mut actions);
         let before = actions.len();
         let mut wake = None;
+        // Pods are deleted only once the verdict is stored. Until then, a new verdict merely stops
+        // scaling.
         if stored.is_some() {
             progress
                 .batches
@@ -131,6 +134,7 @@ impl Controller for JobController {
                 .chain(verdict::deadline(Job(&value)))
                 .min();
         }
+        // Only pods that the stored status has counted may lose their finalizer.
         actions.extend(set_tracked(context, tally.counted.iter().copied(), false));
         let rest = if actions.len() > before {
             Duration::ZERO
@@ -159,7 +163,7 @@ fn is_tracked(pod: &Object) -> bool {
     pod.metadata().has_finalizer(TRACKING)
 }
 
-/// Adds or removes the tracking finalizer of a batch of these pods.
+/// Adds the tracking finalizer to a batch of these pods, or removes it.
 fn set_tracked<'a>(
     context: Context<'_>,
     pods: impl Iterator<Item = &'a PodEntry>,
@@ -174,7 +178,7 @@ fn set_tracked<'a>(
         .collect()
 }
 
-/// Whether a controller, this one or another, still counts the pods of the Job.
+/// Whether this controller or an external one is still counting the Job's pods.
 fn is_counting(view: &View, job: &Uid) -> bool {
     view.by_uid(job)
         .and_then(|job| value_of(view, job))
@@ -190,8 +194,8 @@ fn is_abandoned(view: &View, pod: &Object) -> bool {
         })
 }
 
-/// A namespace deletes its Jobs after its pods and admits no new pod, so a pod that waited for its
-/// replacement would stay forever.
+/// Whether a pod is being deleted along with its namespace. A terminating namespace deletes pods
+/// before Jobs and admits no new pods, so a pod that waited for its replacement would stay forever.
 fn goes_with_namespace(view: &View, pod: &Object) -> bool {
     pod.is_terminating()
         && view
@@ -252,6 +256,7 @@ fn write_status(
     let mut conditions = old.conditions().json().to_vec();
     let was_suspended = condition(&conditions, "Suspended").status() == "True";
     let suspended = spec.suspend() == Some(true) && verdict.is_none();
+    // Clearing the start time restarts `activeDeadlineSeconds` when the Job is resumed.
     if suspended {
         status["startTime"] = Value::Null;
     } else if old.start_time().is_none() {
@@ -287,8 +292,8 @@ fn write_status(
         );
         if tally.is_all_counted && *succeeded {
             set("Complete", "True", reason, message);
-            // The clock of a new leader may be behind, and the API server refuses an end before the
-            // start.
+            // A new leader's clock may be behind, and the API server rejects a completion time
+            // before the start time.
             let start = old.start_time().unwrap_or(now);
             status["completionTime"] = now.max(start).rfc3339().into();
             event = Some(notice(job.object, "Completed", "Job completed"));

@@ -1,5 +1,5 @@
-//! Deletes objects whose time is over: finished Jobs after `ttlSecondsAfterFinished`, old Events
-//! and old CertificateSigningRequests.
+//! Deletes expired objects: finished Jobs after `ttlSecondsAfterFinished`, old Events and old
+//! CertificateSigningRequests.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ use crate::{Context, Controller, Outcome, Watch};
 /// How long an Event stays after its last write: the default of kube-apiserver's `--event-ttl`.
 const EVENT_TTL: Duration = Duration::from_hours(1);
 
-/// A controller that deletes each object of a resource at a time that follows from the object.
+/// A controller that deletes each object of a resource at a time computed from the object.
 #[derive(Debug)]
 pub(crate) struct ExpiryController {
     name: &'static str,
@@ -44,8 +44,8 @@ impl ExpiryController {
         }
     }
 
-    /// Deletes an Event an hour after its last write. The managed fields have that time by the
-    /// server's clock.
+    /// Deletes an Event an hour after its last write. That time comes from the managed fields,
+    /// which use the server's clock.
     pub(crate) fn of_events() -> Self {
         const TIMES: Fields = Fields::Only(&[
             ("creationTimestamp", Fields::All),
@@ -133,7 +133,8 @@ impl Controller for ExpiryController {
                 ..Outcome::default()
             };
         }
-        // The revision protects an object whose time a client extends at this moment.
+        // The revision precondition protects an object whose TTL a client is extending
+        // concurrently.
         vec![delete_unchanged(object, Some(self.propagation))].into()
     }
 }

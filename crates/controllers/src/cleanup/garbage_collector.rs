@@ -1,9 +1,9 @@
-//! The garbage collector: objects whose owners are gone go too, and deletions that wait for
-//! dependents are finished.
+//! The garbage collector. It deletes objects whose owners are gone, and completes deletions that
+//! wait for dependents.
 //!
-//! It works on owner references alone, over every resource there is, custom ones included; the
-//! store keeps the graph. An owner counts as gone only if a GET of it would answer 404, or if the
-//! collector saw its deletion. The rules are those of
+//! It works on owner references alone, across all resources including custom ones; the store
+//! maintains the graph. An owner counts as gone only if a GET for it would return 404, or if the
+//! collector saw its deletion. The rules follow
 //! <https://kubernetes.io/docs/concepts/architecture/garbage-collection/>.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -21,20 +21,19 @@ use crate::object::{
 };
 use crate::{Action, Context, Controller, Outcome, Watch};
 
-/// How often an owner that waits for the sweep of aggregated servers checks that such a server
-/// still exists.
+/// How often to recheck that an aggregated server still exists, while an owner waits for the sweep
+/// of such servers.
 const SWEEP_PATIENCE: Duration = Duration::from_secs(30);
-/// How often the collector looks again for an owner of a kind that is not served. Kubernetes reads
-/// discovery as often.
+/// How often the collector looks again for an owner whose kind is not served. Kubernetes refreshes
+/// discovery at the same interval.
 const DISCOVERY_PERIOD: Duration = Duration::from_secs(30);
 /// How many deleted custom objects the collector remembers.
 const DELETED_MAX: usize = 10_000;
 
-/// The garbage collector.
 #[derive(Debug, Default)]
 pub(crate) struct GarbageCollector {
-    /// The last deleted custom objects that had dependents, each with its namespace. Their
-    /// definition may go before those dependents.
+    /// The most recently deleted custom objects that had dependents, each with its namespace. Their
+    /// CRD may be deleted before those dependents are.
     deleted: BTreeMap<Uid, Arc<str>>,
     /// The keys of `deleted`, the oldest first.
     order: VecDeque<Uid>,
@@ -84,8 +83,8 @@ impl Controller for GarbageCollector {
     }
 }
 
-/// The objects to check after a change: the object itself, unless its owners stay; its dependents,
-/// once it is gone; and its owners that wait for it.
+/// Returns the objects to check after a change: the object itself unless its owners are intact, its
+/// dependents if it is deleted or waiting for them, and the owners that are waiting for it.
 fn concerned(view: &View, object: &Object) -> Vec<ObjectKey> {
     let metadata = object.metadata();
     let mut keys = Vec::new();
@@ -110,7 +109,8 @@ fn concerned(view: &View, object: &Object) -> Vec<ObjectKey> {
     if let Some(uid) = &metadata.uid
         && (is_last(object) || view.by_uid(uid).is_none())
     {
-        // A dependent that already terminates needs nothing more.
+        // A dependent that is already terminating needs no further action, unless it waits for its
+        // own dependents.
         let open = view
             .owned_by(uid)
             .filter(|one| !one.is_terminating() || is_last(one));
@@ -122,7 +122,7 @@ fn concerned(view: &View, object: &Object) -> Vec<ObjectKey> {
 /// The state of a referenced owner.
 #[derive(Clone, Copy, PartialEq)]
 enum Owner {
-    /// The owner exists and stays.
+    /// The owner exists and is not waiting for its dependents.
     Solid,
     /// The dependent's namespace, or the cluster, has no such object.
     Gone,
@@ -157,7 +157,8 @@ fn owner_of(view: &View, dependent: &Object, reference: &OwnerReference) -> Owne
         .split_once('/')
         .unwrap_or(("", &reference.api_version));
     if aggregated::servers(view).any(|service| service["spec"]["group"] == group) {
-        // No view has the objects of an aggregated server. The sweep asks that server.
+        // The objects of an aggregated server are in no view. Leave this reference to the sweep,
+        // which asks that server.
         return Owner::Solid;
     }
     match view.registry().by_gvk(group, version, &reference.kind) {
@@ -180,7 +181,8 @@ pub(crate) fn is_garbage(view: &View, object: &Object) -> bool {
     !references.is_empty() && references.iter().all(is_gone)
 }
 
-/// Deletes an object none of whose owners stays, or drops the references to those that are gone.
+/// Deletes an object that has no remaining owner. Otherwise, removes its references to owners that
+/// are gone.
 fn collect(view: &View, object: &Arc<Object>, deleted: &BTreeMap<Uid, Arc<str>>) -> Outcome {
     let mut lost = Vec::new();
     let mut waiting = false;
@@ -222,6 +224,7 @@ fn collect(view: &View, object: &Arc<Object>, deleted: &BTreeMap<Uid, Arc<str>>)
         .uid
         .as_ref()
         .is_some_and(|uid| view.owned_by(uid).next().is_some());
+    // If an owner is waiting in the foreground, the deletion must cascade in the foreground too.
     let propagation = if object.metadata().has_finalizer(ORPHAN) {
         "Orphan"
     } else if object.metadata().has_finalizer(FOREGROUND) || (waiting && has_dependents) {
@@ -229,14 +232,15 @@ fn collect(view: &View, object: &Arc<Object>, deleted: &BTreeMap<Uid, Arc<str>>)
     } else {
         "Background"
     };
-    // The collector looks again if the object has got an owner meanwhile.
+    // The revision precondition makes the deletion fail if the object has gained an owner in the
+    // meantime.
     outcome
         .actions
         .push(delete_unchanged(object, Some(propagation)));
     outcome
 }
 
-/// Warns of an owner that cannot be in the object's namespace.
+/// Warns about an owner that cannot be in the object's namespace.
 fn invalid_namespace(object: &Object, reference: &OwnerReference) -> Action {
     let own = &object.key().namespace;
     let message = format!(
@@ -246,7 +250,8 @@ fn invalid_namespace(object: &Object, reference: &OwnerReference) -> Action {
     warning(object, "OwnerRefInvalidNamespace", message)
 }
 
-/// `Orphan`: dependents forget the owner, then the owner goes.
+/// Handles `Orphan` deletion: removes the dependents' references to the owner, then the owner's
+/// finalizer.
 fn orphan_dependents(Context { view, refusals, .. }: Context<'_>, owner: &Arc<Object>) -> Outcome {
     let Some(uid) = &owner.metadata().uid else {
         return Outcome::default();
@@ -269,8 +274,7 @@ fn orphan_dependents(Context { view, refusals, .. }: Context<'_>, owner: &Arc<Ob
     vec![set_finalizer(owner, ORPHAN, false)].into()
 }
 
-/// `Foreground`: dependents are deleted, and the owner goes when none of those that block it is
-/// left.
+/// Handles `Foreground` deletion: removes the owner's finalizer once no blocking dependent is left.
 fn delete_dependents(view: &View, owner: &Arc<Object>) -> Vec<Action> {
     let Some(uid) = &owner.metadata().uid else {
         return Vec::new();
@@ -288,7 +292,8 @@ fn delete_dependents(view: &View, owner: &Arc<Object>) -> Vec<Action> {
                 .as_ref()
                 .is_none_or(|uid| !waiting.contains(uid))
     };
-    // Dependents are keys of their own, woken with the owner: here is only the end.
+    // The dependents are deleted under their own keys, which are queued together with the owner's.
+    // Only the last step happens here.
     if view.owned_by(uid).any(blocks) {
         Vec::new()
     } else {
@@ -296,8 +301,9 @@ fn delete_dependents(view: &View, owner: &Arc<Object>) -> Vec<Action> {
     }
 }
 
-/// The owners that wait for an object's deletion, transitively. An owner that is also the object's
-/// dependent forms a cycle. Then neither waits for the other, or both would stay for ever.
+/// Returns the owners that are waiting, transitively, for an object's deletion. An owner that is
+/// also the object's dependent forms a cycle. In that case neither may wait for the other, or both
+/// would stay forever.
 fn waiting_for(view: &View, object: &Object) -> BTreeSet<Uid> {
     let mut waiting = BTreeSet::new();
     let owners = |object: &Object| -> Vec<Uid> {

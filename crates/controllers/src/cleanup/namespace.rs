@@ -1,6 +1,6 @@
 //! Deletes terminating namespaces: first their pods, then their other objects, then the namespace.
 //!
-//! It knows no kind: it deletes every stored object in the namespace.
+//! The controller has no knowledge of kinds: it deletes every stored object in the namespace.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,7 +21,6 @@ use crate::{Action, Context, Controller, Outcome, Refusals, Watch};
 /// The finalizer that this controller removes.
 const KUBERNETES: &str = "kubernetes";
 
-/// The namespace controller.
 #[derive(Debug, Default)]
 pub(crate) struct NamespaceController;
 
@@ -54,6 +53,8 @@ impl Controller for NamespaceController {
         }
         let content = Content::of(context.view, &key.name, context.refusals);
         if content.is_empty() {
+            // Aggregated servers may still hold objects in the namespace, so wait for the sweep's
+            // report.
             let is_swept = Namespace(&value)
                 .status()
                 .conditions()
@@ -69,6 +70,8 @@ impl Controller for NamespaceController {
         let deletions = batch
             .iter()
             .map(|object| delete(object, Some("Background")));
+        // Counting stops after a full batch, so the conditions wait until every deletion has been
+        // tried.
         if content.untried > 0 {
             return deletions.collect::<Vec<_>>().into();
         }
@@ -85,7 +88,8 @@ impl Controller for NamespaceController {
         }
         let status = patch_status(&object, &value, json!({"conditions": conditions}));
         let actions = status.into_iter().chain(deletions).collect();
-        // Each object that goes wakes the namespace, and this look read all that remain.
+        // Every deletion triggers another reconcile, which reads all remaining objects. Pause in
+        // proportion to their number.
         let rest = REST_PER_POD
             * content
                 .counts
@@ -145,11 +149,11 @@ struct Content {
     counts: BTreeMap<GroupResource, usize>,
     /// Finalizers, and how many objects wait for each.
     finalizers: BTreeMap<String, usize>,
-    /// Objects that are not being deleted yet, pods before all others.
+    /// The objects that are not being deleted yet, pods first.
     standing: Vec<Arc<Object>>,
-    /// How many of them have no refusal. The list ends after a batch of these.
+    /// How many of those have not had a deletion rejected. The list ends after one batch of them.
     untried: usize,
-    /// For each resource, why the API server refuses to delete its first refused object.
+    /// For each resource, the API server's reason for the first rejected deletion.
     errors: BTreeMap<GroupResource, String>,
 }
 
@@ -157,8 +161,8 @@ impl Content {
     fn of(view: &View, namespace: &str, refusals: &Refusals) -> Self {
         let mut content = Self::default();
         let mut resources = view.resources();
-        // No request can delete the objects of a definition that was removed by force, so they hold
-        // no namespace.
+        // No request can delete the objects of a force-deleted CRD, so they must not block the
+        // namespace.
         let registry = view.registry();
         resources.retain(|resource| {
             registry.is_reserved(&resource.group) || registry.by_group_resource(resource).is_some()
@@ -173,6 +177,8 @@ impl Content {
             if resource != KEY_VALUES {
                 content.add(view.list(&resource, Some(namespace)), refusals);
             }
+            // Other objects are deleted only after the last pod, since pods may need them while
+            // shutting down.
             let only_pods_for_now = resource == PODS;
             content.counts.insert(resource, count);
             if only_pods_for_now {

@@ -1,5 +1,5 @@
-//! Removes leftover pods: those of a deleted node, terminating pods without a node, and ended pods
-//! beyond a limit.
+//! Deletes leftover pods: pods of a deleted node, terminating pods without a node, and terminated
+//! pods beyond a limit.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,19 +16,18 @@ use crate::object::{conditions_of, patch, patch_status, set_condition, value_of}
 use crate::pod::PodEntry;
 use crate::{Action, Context, Controller, Failure, Outcome, Watch};
 
-/// How many ended pods are kept: Kubernetes' `--terminated-pod-gc-threshold`.
+/// The maximum number of terminated pods to keep (Kubernetes' `--terminated-pod-gc-threshold`).
 const TERMINATED_MAX: usize = 12_500;
-/// How long a node must be missing before its pods go: it may only be registering anew.
+/// How long a node must be missing before its pods are deleted. It may just be registering again.
 const QUARANTINE: Duration = Duration::from_secs(40);
 
-/// The pod garbage collector.
 #[derive(Debug)]
 pub(crate) struct PodGarbageCollector {
     terminated_max: usize,
-    /// Ended pods, the oldest first.
+    /// The terminated pods, oldest first.
     terminated: BTreeMap<(Option<Timestamp>, ObjectKey), Option<Uid>>,
     created: BTreeMap<ObjectKey, Option<Timestamp>>,
-    /// Since when a node that pods name is missing.
+    /// For each missing node that pods refer to, the time when it was first found missing.
     missing: BTreeMap<String, Instant>,
 }
 
@@ -39,7 +38,7 @@ impl Default for PodGarbageCollector {
 }
 
 impl PodGarbageCollector {
-    /// A collector that keeps this many ended pods.
+    /// Creates a collector that keeps this many terminated pods.
     pub(crate) fn keeping(terminated_max: usize) -> Self {
         Self {
             terminated_max,
@@ -105,7 +104,8 @@ impl Controller for PodGarbageCollector {
             if !entry.is_going() {
                 return self.surplus().into();
             }
-            // No node ends this pod, and the owner of a finalizer may wait for its last phase.
+            // No node will terminate this pod, and a finalizer's owner may be waiting for a
+            // terminal phase.
             if !entry.pod.is_terminal() && !entry.object.metadata().finalizers.is_empty() {
                 return vec![patch(
                     &entry.object,
@@ -137,7 +137,8 @@ impl Controller for PodGarbageCollector {
     }
 
     fn report(&self, object: &Object, failure: &Failure) -> Option<Action> {
-        // The surplus has nothing to do with the pod whose reconcile found it.
+        // A failure to delete a surplus pod is unrelated to the pod being reconciled, so it gets no
+        // Event.
         failure
             .warning(object)
             .filter(|_| failure.target == *object.key())
@@ -148,7 +149,7 @@ impl Controller for PodGarbageCollector {
     }
 }
 
-/// A pod that has ended, lost its node, or terminates without one.
+/// Returns the pod's key if it has terminated, has lost its node, or is terminating without one.
 fn leftover(view: &View, pod: &Object) -> Vec<ObjectKey> {
     let is_going = pod.is_terminating();
     let is_leftover = is_terminal(pod.attribute("status.phase"))
@@ -160,7 +161,8 @@ fn leftover(view: &View, pod: &Object) -> Vec<ObjectKey> {
     }
 }
 
-/// The pods of a deleted node. An existing node gives its own key, which ends its quarantine.
+/// Returns the pods of a deleted node. For an existing node it returns the node's own key, which
+/// ends its quarantine.
 fn pods_of_gone_node(view: &View, node: &Object) -> Vec<ObjectKey> {
     if view.object(node.key()).is_some() {
         return vec![node.key().clone()];
@@ -172,7 +174,7 @@ fn pods_of_gone_node(view: &View, node: &Object) -> Vec<ObjectKey> {
         .collect()
 }
 
-/// Deletes at once: no agent exists to end the pod gracefully.
+/// Deletes a pod immediately, since there is no node agent to stop it gracefully.
 fn force(key: &ObjectKey, uid: Option<Uid>) -> Action {
     Action::Delete {
         key: key.clone(),

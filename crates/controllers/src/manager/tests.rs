@@ -128,7 +128,7 @@ fn a_key_that_rests_takes_many_changes_at_once() {
     assert!(world.view().object(&key_of("cm/a")).is_some());
 }
 
-/// Patches every ConfigMap as [`Marker`] does, and panics on one that says so.
+/// Patches every ConfigMap as [`Marker`] does, and panics on one whose data asks for it.
 #[derive(Debug)]
 struct Fragile(Marker);
 
@@ -176,7 +176,7 @@ fn an_object_that_makes_a_controller_panic_is_set_aside_and_tried_again_while_th
             .count()
     };
     assert_eq!((told(&h), h.manager.in_flight.len()), (1, 0));
-    // It is tried again after 5, 10 and 20 ms, and not all the time.
+    // The retries come after 5, 10 and 20 ms, not continuously.
     h.advance(Duration::from_millis(35));
     assert_eq!(told(&h), 4);
     assert_eq!(

@@ -1,5 +1,5 @@
-//! EndpointSlices: where a Service's pods are, in slices of a hundred, so that one pod's change
-//! rewrites one slice.
+//! EndpointSlices: the addresses of a Service's pods, in slices of a hundred, so that a change to
+//! one pod rewrites only one slice.
 
 mod unchanged;
 
@@ -22,13 +22,12 @@ use crate::object::{delete, patch, read, value_of, warning};
 use crate::pod::PodEntry;
 use crate::{Action, Context, Controller, Failure, Outcome, Watch};
 
-/// How many endpoints a slice holds: Kubernetes' default.
+/// The maximum number of endpoints in a slice, which is Kubernetes' default.
 const SLICE_MAX: usize = 100;
-/// How long a service rests per pod between two looks at all of its pods.
+/// The minimum pause between two reconciles of a Service, per selected pod.
 const REST_PER_POD: Duration = Duration::from_micros(5);
 const MANAGER: &str = "endpointslice-controller.k8s.io";
 
-/// The EndpointSlice controller.
 #[derive(Debug)]
 pub(crate) struct EndpointSliceController {
     rng: Rng,
@@ -37,7 +36,7 @@ pub(crate) struct EndpointSliceController {
 }
 
 impl EndpointSliceController {
-    /// A controller that draws the names of slices from `rng`.
+    /// Creates a controller that generates slice names from `rng`.
     pub(crate) fn new(rng: Rng) -> Self {
         Self {
             rng,
@@ -62,7 +61,7 @@ impl Controller for EndpointSliceController {
 
     fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Outcome {
         let mut unchanged = self.unchanged.remove(key).unwrap_or_default();
-        // Slices of a service that is gone are the garbage collector's.
+        // The garbage collector deletes the slices of a deleted Service.
         let Some((object, value)) = read(context.view, key) else {
             return Outcome::default();
         };
@@ -132,7 +131,7 @@ fn service_of_slice(_: &View, slice: &Object) -> Vec<ObjectKey> {
         .collect()
 }
 
-/// Endpoints in slices, by the ports they have.
+/// The ports and endpoints of each group of slices, keyed by the ports as JSON.
 type Groups = BTreeMap<String, (Vec<Value>, Vec<Value>)>;
 
 struct Slice {
@@ -145,7 +144,7 @@ struct Slice {
 #[derive(Default)]
 struct Changes {
     updates: Vec<Action>,
-    /// Ports and endpoints of slices that are not there yet.
+    /// The ports and endpoints of the slices that do not exist yet.
     new: Vec<(Vec<Value>, Vec<Value>)>,
     /// The slices that are no longer needed.
     surplus: Vec<Slice>,
@@ -169,7 +168,7 @@ impl Plan<'_> {
             endpoints.push(self.endpoint(entry));
         }
         if groups.is_empty() && self.unchanged.is_empty() {
-            // A slice without endpoints says that the service is known and has no pods.
+            // An empty slice tells clients that the Service is known and has no pods.
             groups.insert("[]".into(), (Vec::new(), Vec::new()));
         }
         let mut existing = self.existing();
@@ -182,8 +181,8 @@ impl Plan<'_> {
             self.place(&ports, endpoints, of_group, &mut changes);
         }
         changes.surplus.append(&mut existing);
-        // Reuses surplus slices as new ones, so that no client sees an empty slice beside a new
-        // one, or none at all.
+        // Reuse surplus slices instead of creating new ones, so that clients never see an empty
+        // slice next to a new one, or no slice at all.
         let mut surplus = changes.surplus.into_iter();
         let mut actions = changes.updates;
         for (ports, endpoints) in changes.new {
@@ -192,7 +191,7 @@ impl Plan<'_> {
                 None => actions.push(self.create(&ports, endpoints, rng)),
             }
         }
-        // An endpoint leaves a surplus slice only once it is in another one.
+        // Delete a surplus slice only once its endpoints have been written to another.
         let written: Vec<ObjectKey> = actions
             .iter()
             .map(|action| action.target().clone())
@@ -229,8 +228,8 @@ impl Plan<'_> {
             .collect()
     }
 
-    /// Leaves every endpoint in the slice it is in, fills the holes with new ones, and opens slices
-    /// for the rest.
+    /// Assigns endpoints to slices. Existing endpoints stay where they are, new ones fill the gaps,
+    /// and the rest go into new slices.
     fn place(
         &self,
         ports: &[Value],
@@ -249,7 +248,7 @@ impl Plan<'_> {
                 .filter_map(|old| wanted.remove(&uid(old)));
             slice.endpoints = stay.collect();
         }
-        // In pod order, not in uid order.
+        // Iterate over `endpoints` rather than `wanted`, to keep pod order instead of uid order.
         let mut rest = endpoints
             .into_iter()
             .filter(|endpoint| wanted.contains_key(&uid(endpoint)))

@@ -1,7 +1,7 @@
-//! EndpointSlices out of Endpoints that a user writes, for Services without a selector: readers of
-//! slices find them too.
+//! Mirrors user-written Endpoints into EndpointSlices for Services without a selector, so that
+//! consumers of slices find them too.
 //!
-//! Source of the rules: Kubernetes' endpointslicemirroring controller.
+//! The rules follow Kubernetes' endpointslicemirroring controller.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -20,21 +20,20 @@ use crate::networking::service::{create_slice, label_patch, service_name, slice_
 use crate::object::{delete, patch, read, value_of};
 use crate::{Action, Context, Controller, Outcome, Watch};
 
-/// How many addresses of one set of ports are mirrored: Kubernetes' default, and a slice's
-/// capacity.
+/// The maximum number of addresses mirrored per set of ports. This is Kubernetes' default, and the
+/// capacity of a slice.
 const ENDPOINTS_MAX: usize = 1000;
 const MANAGER: &str = "endpointslicemirroring-controller.k8s.io";
-/// Locks of leader elections were kept in Endpoints once.
+/// The annotation of a legacy leader election lock, which was stored in Endpoints.
 const LEADER: &str = "control-plane.alpha.kubernetes.io/leader";
 
-/// The EndpointSlice mirroring controller.
 #[derive(Debug)]
 pub(crate) struct EndpointSliceMirroringController {
     rng: Rng,
 }
 
 impl EndpointSliceMirroringController {
-    /// A controller that draws the names of slices from `rng`.
+    /// Creates a controller that generates slice names from `rng`.
     pub(crate) fn new(rng: Rng) -> Self {
         Self { rng }
     }
@@ -73,7 +72,7 @@ impl Controller for EndpointSliceMirroringController {
                     None => new.push((family, ports, endpoints)),
                 }
             }
-            // Reuses a surplus slice of the same family, so that an address is never in two slices.
+            // Reuse a surplus slice of the same family, so that an address is never in two slices.
             for (family, ports, endpoints) in new {
                 let spare = existing
                     .iter()
@@ -94,7 +93,7 @@ impl Controller for EndpointSliceMirroringController {
                 }
             }
         }
-        // An address leaves a surplus slice only once it is in another one.
+        // Delete a surplus slice only once its addresses have been written to another.
         let written: Vec<ObjectKey> = actions
             .iter()
             .map(|action| action.target().clone())
@@ -124,7 +123,8 @@ fn endpoints_of_slice(_: &View, slice: &Object) -> Vec<ObjectKey> {
         .collect()
 }
 
-/// Whether Endpoints are a user's own, of a Service that selects no pods.
+/// Whether these Endpoints should be mirrored: they are user-managed, and their Service has no
+/// selector.
 fn is_mirrored(view: &View, endpoints: &Object, value: Endpoints<'_>) -> bool {
     let metadata = endpoints.metadata();
     let skipped = metadata
@@ -151,7 +151,7 @@ fn existing(view: &View, endpoints: &ObjectKey) -> Vec<(Arc<Object>, Arc<Value>)
         .collect()
 }
 
-/// The endpoints by the type of their addresses and their ports (as JSON), ready ones first.
+/// Groups the endpoints by address type and ports (as JSON), with ready ones first.
 fn groups(endpoints: &Value) -> BTreeMap<(&'static str, String), Vec<Value>> {
     let mut groups: BTreeMap<_, Vec<Value>> = BTreeMap::new();
     for subset in Endpoints(endpoints).subsets() {

@@ -1,5 +1,5 @@
-//! Endpoints, for clients from before EndpointSlices: one object a Service, with at most a thousand
-//! addresses.
+//! Endpoints, for clients that predate EndpointSlices: one object per Service, with at most a
+//! thousand addresses.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,19 +16,18 @@ use crate::object::{delete, patch, read, warning};
 use crate::pod::PodEntry;
 use crate::{Action, Context, Controller, Failure, Outcome, Verb, Watch};
 
-/// How many addresses an Endpoints object holds: Kubernetes' bound.
+/// The maximum number of addresses in an Endpoints object, as in Kubernetes.
 const ADDRESSES_MAX: usize = 1000;
-/// How long a service rests per pod between two looks at all of its pods.
+/// The minimum pause between two reconciles of a Service, per selected pod.
 const REST_PER_POD: Duration = Duration::from_micros(5);
-/// The further rest for each address beyond `ADDRESSES_FEW`. One pod's change rewrites the whole
-/// object, so a large one gathers changes.
+/// The additional pause per address beyond `ADDRESSES_FEW`. A change to one pod rewrites the whole
+/// object, so changes to a large one are batched.
 const REST_PER_ADDRESS: Duration = Duration::from_millis(1);
 const ADDRESSES_FEW: usize = 100;
 const MANAGER: &str = "endpoint-controller";
 const OVER_CAPACITY: &str = "endpoints.kubernetes.io/over-capacity";
 const LAST_CHANGE: &str = "endpoints.kubernetes.io/last-change-trigger-time";
 
-/// The Endpoints controller.
 #[derive(Debug, Default)]
 pub(crate) struct EndpointsController;
 
@@ -50,7 +49,7 @@ impl Controller for EndpointsController {
         let current = read(context.view, &endpoints);
         let service = read(context.view, key).filter(|(object, _)| !object.is_terminating());
         let Some((object, value)) = service else {
-            // A user's own Endpoints stay, even without a Service.
+            // User-managed Endpoints are kept even without a Service.
             let ours = current.filter(|(object, _)| is_ours(object));
             return ours
                 .map(|(object, _)| delete(&object, None))
@@ -182,8 +181,8 @@ struct Group {
     unready: Vec<Value>,
 }
 
-/// Addresses grouped by the ports they have, ready ones apart; ready ones stay when there are too
-/// many.
+/// Groups addresses by their ports, separating ready from unready ones. If there are too many, the
+/// ready ones are kept. Also returns whether the list was truncated.
 fn subsets(service: &Object, value: Service<'_>, pods: &[PodEntry]) -> (Vec<Value>, bool) {
     let unready_counts = value.spec().publish_not_ready_addresses();
     let mut pods: Vec<&PodEntry> = pods
@@ -236,7 +235,7 @@ fn subsets(service: &Object, value: Service<'_>, pods: &[PodEntry]) -> (Vec<Valu
     (subsets.collect(), truncated)
 }
 
-/// The name of a port is left out when it is empty, unlike in EndpointSlices.
+/// Removes an empty port name. Endpoints omit it, unlike EndpointSlices.
 fn drop_empty_name(port: &mut Value) {
     if port["name"] == ""
         && let Some(map) = port.as_object_mut()

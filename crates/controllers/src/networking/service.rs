@@ -13,10 +13,10 @@ use crate::object::{controller_reference, label};
 use crate::pod::{Container, Pod, PodEntry};
 use crate::{Action, PodIndex};
 
-/// The label that tells which controller keeps an EndpointSlice.
+/// The label that names the controller that manages an EndpointSlice.
 const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
 
-/// The view's cache keeps a Service's parsed selector, because each change of a pod needs it.
+/// A Service's parsed selector. The view caches it, because every pod change needs it.
 #[derive(Deserialize)]
 #[serde(from = "Value")]
 struct ServiceSelector(LabelSelector);
@@ -27,7 +27,7 @@ impl From<Value> for ServiceSelector {
     }
 }
 
-/// The services of the pod's namespace that select it.
+/// Returns the Services in the pod's namespace that select it.
 pub(crate) fn services_of_pod(view: &View, pod: &Object) -> Vec<ObjectKey> {
     let labels = &pod.metadata().labels;
     if labels.is_empty() {
@@ -42,8 +42,7 @@ pub(crate) fn services_of_pod(view: &View, pod: &Object) -> Vec<ObjectKey> {
         .collect()
 }
 
-/// The selector of a service whose endpoints are ours to keep; `None` where a user keeps them, or
-/// where there are none.
+/// Returns a Service's selector, or `None` if its endpoints are user-managed or it has none.
 pub(crate) fn selector(service: Service<'_>) -> Option<LabelSelector> {
     let selector = service.spec().selector();
     let selects = !selector.is_empty();
@@ -51,15 +50,15 @@ pub(crate) fn selector(service: Service<'_>) -> Option<LabelSelector> {
         .then(|| LabelSelector::from_map(selector.json()))
 }
 
-/// The selected pods that have an address and have not ended, in name order.
+/// Returns the selected pods that have an address and have not terminated, in name order.
 pub(crate) fn pods(index: &PodIndex, namespace: &str, selector: &LabelSelector) -> Vec<PodEntry> {
     let mut pods = index.selected(namespace, selector);
     pods.retain(|entry| !entry.pod.is_terminal() && !entry.pod.status.pod_ip.is_empty());
     pods
 }
 
-/// The service's ports as they are on this pod; a named target port that the pod does not have is
-/// left out.
+/// Resolves the Service's ports for a pod. A named target port that the pod does not have is
+/// omitted.
 pub(crate) fn ports(service: Service<'_>, pod: &Pod) -> Vec<Value> {
     service
         .spec()
@@ -109,13 +108,13 @@ pub(crate) fn target_reference(entry: &PodEntry) -> Value {
     })
 }
 
-/// The pod's name below the service's, where it asks for one.
+/// Returns the pod's hostname if its subdomain is this Service.
 pub(crate) fn hostname<'a>(service: &Object, pod: &'a Pod) -> Option<&'a str> {
     let named = !pod.spec.hostname.is_empty() && pod.spec.subdomain == *service.key().name;
     named.then_some(pod.spec.hostname.as_str())
 }
 
-/// The name of a slice's Service, if this manager keeps the slice.
+/// Returns the name of a slice's Service, if `manager` manages the slice.
 pub(crate) fn service_name<'a>(slice: &'a Object, manager: &str) -> Option<&'a str> {
     let name = slice.metadata().labels.get(SERVICE_NAME_LABEL)?;
     (label(slice, MANAGED_BY) == manager).then_some(name)

@@ -1,10 +1,10 @@
-//! Services of type LoadBalancer: the nodes are the load balancer. Every node opens their ports. A
-//! Service's addresses are those of all Ready nodes, or with the policy Local of the nodes with an
-//! endpoint. A worker may report any address. So it is listed only for an endpoint of its own under
-//! that policy, or while no other node is Ready.
+//! Services of type LoadBalancer, for which the nodes themselves act as the load balancer. Every
+//! node opens the Service's ports. The Service's addresses are those of all Ready nodes or, with
+//! the `Local` policy, of the nodes that have an endpoint. A worker can report any address, so it
+//! is listed only if it has an endpoint under that policy, or while no other node is Ready.
 //!
-//! The older of two Services gets a contested port, and the other gets no address. The data plane
-//! reports that in an Event.
+//! If two Services want the same port, the older one gets it and the other gets no address. The
+//! data plane reports this in an Event.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -20,15 +20,15 @@ use serde_json::{Value, json};
 use crate::object::{patch_status, read, value_of, warning};
 use crate::{Action, Context, Controller, Failure, Outcome, Watch};
 
-/// A node with this label is behind no load balancer.
+/// The label that excludes a node from all load balancers.
 const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 
-/// The fields that say whether the nodes balance a Service.
+/// The fields that determine whether the nodes load-balance a Service.
 const CLASS: Fields = Fields::Only(&[(
     "spec",
     Fields::Only(&[("type", Fields::All), ("loadBalancerClass", Fields::All)]),
 )]);
-/// The fields that say whether and where a node takes traffic.
+/// The fields that determine whether a node accepts traffic, and at which addresses.
 const REACH: Fields = Fields::Only(&[(
     "status",
     Fields::Only(&[
@@ -40,7 +40,6 @@ const REACH: Fields = Fields::Only(&[(
     ]),
 )]);
 
-/// The controller.
 #[derive(Debug)]
 pub(crate) struct ServiceLoadBalancerController;
 
@@ -89,7 +88,7 @@ impl Controller for ServiceLoadBalancerController {
         let before = service.status().load_balancer().ingress().json();
         let mut actions = Vec::new();
         if before != ingress.as_slice() {
-            // A merge patch keeps the fields that it does not name.
+            // A merge patch keeps the fields that it omits, so an empty list must be set to null.
             let wanted = if ingress.is_empty() {
                 json!({"ingress": null})
             } else {
@@ -115,17 +114,19 @@ impl Controller for ServiceLoadBalancerController {
     }
 }
 
-/// Whether the nodes are its load balancer: one with a class is another controller's.
+/// Whether the nodes load-balance this Service. One with a `loadBalancerClass` belongs to another
+/// controller.
 fn is_ours(service: Service<'_>) -> bool {
     service.spec().r#type() == "LoadBalancer" && service.spec().load_balancer_class().is_none()
 }
 
-/// The same for a stored Service. The attribute spares the parser for Services of other types.
+/// Like `is_ours`, for a stored Service. Checking the attribute first avoids parsing Services of
+/// other types.
 fn is_balanced(service: &Object) -> bool {
     service.attribute("spec.type") == "LoadBalancer" && is_ours(Service(&service.fields(CLASS)))
 }
 
-/// Every service that the nodes balance.
+/// Returns every Service that the nodes load-balance.
 fn balanced(view: &View) -> Vec<ObjectKey> {
     let ours = view
         .list(&SERVICES, None)
@@ -133,7 +134,8 @@ fn balanced(view: &View) -> Vec<ObjectKey> {
     ours.map(|object| object.key().clone()).collect()
 }
 
-/// A service, and where it is or was balanced those that may want its ports.
+/// Returns a load-balanced Service together with all the others, which may be competing for its
+/// ports.
 fn with_neighbours(view: &View, service: &Object) -> Vec<ObjectKey> {
     if !is_balanced(service) {
         return Vec::new();
@@ -159,8 +161,8 @@ fn is_local(service: Service<'_>) -> bool {
     service.spec().external_traffic_policy() == "Local"
 }
 
-/// Whether an older service has one of the service's ports. Of two that are as old by the second,
-/// the one with an address was first.
+/// Whether an older Service uses one of this Service's ports. Of two created in the same second,
+/// the one that already has an address wins.
 fn has_taken_port(view: &View, service: &Object, value: Service<'_>) -> bool {
     let rank = |object: &Object, value: Service<'_>| {
         let has_none = value.status().load_balancer().ingress().is_empty();
@@ -180,7 +182,7 @@ fn has_taken_port(view: &View, service: &Object, value: Service<'_>) -> bool {
         })
 }
 
-/// `80/TCP` and so on.
+/// Returns the Service's ports in the form `80/TCP`.
 fn ports(service: Service<'_>) -> BTreeSet<String> {
     service
         .spec()
@@ -204,7 +206,8 @@ fn addresses(view: &View, key: &ObjectKey, service: Service<'_>) -> BTreeSet<Str
         .partition(|node| node.metadata().labels.contains_key(WORKER_ROLE));
     let mut addresses = addresses_of(&others);
     if local.is_some() || addresses.is_empty() {
-        // One at a time, so that no worker's external address hides the internal one of another.
+        // Handle each worker separately, so that one worker's external address cannot hide
+        // another's internal one.
         addresses.extend(
             workers
                 .into_iter()
@@ -214,8 +217,8 @@ fn addresses(view: &View, key: &ObjectKey, service: Service<'_>) -> BTreeSet<Str
     addresses
 }
 
-/// The IP addresses of those nodes that are Ready: the external ones if any node has one, and
-/// otherwise the internal ones.
+/// Returns the IP addresses of the Ready nodes: their external addresses if any node has one, and
+/// otherwise their internal ones.
 fn addresses_of(nodes: &[&Object]) -> BTreeSet<String> {
     let nodes: Vec<Value> = nodes
         .iter()
@@ -225,7 +228,7 @@ fn addresses_of(nodes: &[&Object]) -> BTreeSet<String> {
         .collect();
     let of_type = |wanted: &str| -> BTreeSet<String> {
         let reported = nodes.iter().flat_map(|node| Node(node).addresses(wanted));
-        // With one invalid address, the API server would refuse the Service's whole status.
+        // A single invalid address would make the API server reject the Service's whole status.
         reported
             .filter(|address| address.parse::<IpAddr>().is_ok())
             .map(str::to_owned)

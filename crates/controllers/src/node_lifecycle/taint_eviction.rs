@@ -1,4 +1,5 @@
-//! Pods that do not tolerate a `NoExecute` taint of their node, or not for long, are deleted.
+//! Deletes pods that do not tolerate a `NoExecute` taint of their node, or whose toleration has
+//! expired.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,10 +17,9 @@ use crate::object::{conditions_of, delete, notice, patch_status, read, set_condi
 
 use crate::{Action, Context, Controller, Outcome, Watch};
 
-/// The taint eviction controller.
 #[derive(Debug, Default)]
 pub(crate) struct TaintEvictionController {
-    /// Pods that will be deleted, to tell of it when they are not.
+    /// The pods with a pending eviction, kept so that a cancellation can be reported.
     waiting: BTreeMap<ObjectKey, Waiting>,
 }
 
@@ -88,7 +88,7 @@ impl Controller for TaintEvictionController {
     }
 }
 
-/// Only pods of a node that drives pods away are of interest, and those that wait to be.
+/// Returns the pod's key if its node has a `NoExecute` taint.
 fn bound_pod(view: &View, pod: &Object) -> Vec<ObjectKey> {
     let drives = NodeHealth::under(view, pod).is_some_and(|node| node.evicts);
     if drives {
@@ -98,10 +98,10 @@ fn bound_pod(view: &View, pod: &Object) -> Vec<ObjectKey> {
     }
 }
 
-/// Called for the node before and after a change, so that pods are woken when a taint comes and
-/// when it goes.
+/// Returns the pods of a node with a `NoExecute` taint. This is called for both the old and the new
+/// state, so pods are reconciled when a taint is added and when it is removed.
 fn pods_of_node(view: &View, node: &Object) -> Vec<ObjectKey> {
-    // The body is searched, not decoded: the state before a change is in no cache.
+    // Search the body instead of decoding it, because the old state is not in any cache.
     let mentions = node
         .body()
         .windows(NO_EXECUTE.len())
@@ -133,7 +133,8 @@ fn first_seen(
         .collect()
 }
 
-/// The time of a pod's eviction. `None` means never, as with a toleration without seconds.
+/// Returns the time at which to evict a pod. `None` means never, as for a toleration without
+/// `tolerationSeconds`.
 fn deadline(
     tolerations: &[Toleration],
     no_execute: &[Taint],
@@ -179,7 +180,8 @@ fn evict(context: Context<'_>, pod: &Arc<Object>) -> Vec<Action> {
             json!({ "conditions": conditions }),
         ));
     }
-    // A Job's failure policy reads the condition of a deleted pod.
+    // Delete only after the condition is written, because a Job's failure policy reads it from the
+    // deleted pod.
     actions.push(delete(pod, None).after([pod.key().clone()]));
     actions
 }

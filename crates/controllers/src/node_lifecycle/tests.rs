@@ -208,7 +208,7 @@ fn a_healthy_node_is_decoded_again_only_after_a_change_or_a_silence() {
     let key = crate::testing::key_of("node/a");
     let mut decodes = |world: &World| {
         let view = world.view();
-        // Only a decoding fills this map.
+        // Only decoding a node fills this map.
         controller.ready.clear();
         controller.reconcile(
             Context {

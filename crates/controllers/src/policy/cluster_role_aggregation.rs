@@ -1,4 +1,5 @@
-//! Aggregates ClusterRoles: `admin`, `edit` and `view` are the sums of the roles labelled for them.
+//! Aggregates ClusterRoles. For example, `admin`, `edit` and `view` combine the rules of the roles
+//! labeled for them.
 //!
 //! Source: Kubernetes' clusterrole-aggregation controller.
 
@@ -12,7 +13,7 @@ use serde_json::{Value, json};
 use crate::object::{patch, read};
 use crate::{Context, Controller, Outcome, Watch};
 
-/// Keeps the rules of ClusterRoles that have an `aggregationRule`.
+/// Maintains the rules of ClusterRoles that have an `aggregationRule`.
 #[derive(Debug, Default)]
 pub(crate) struct ClusterRoleAggregationController;
 
@@ -40,10 +41,10 @@ impl Controller for ClusterRoleAggregationController {
     }
 }
 
-/// Any role may be part of any that is put together, so that a change of one wakes all of these:
-/// there are few.
+/// Returns all aggregated roles. Any role may contribute to any of them, and there are few, so
+/// every change reconciles them all.
 fn aggregating(view: &View, _: &Object) -> Vec<ObjectKey> {
-    // The view keeps decoded objects, so a change does not parse all roles again.
+    // The view caches decoded objects, so a change does not parse all roles again.
     let aggregates = |role: Arc<Value>| !role["aggregationRule"].is_null();
     let roles = view
         .list(&CLUSTER_ROLES, None)
@@ -51,7 +52,8 @@ fn aggregating(view: &View, _: &Object) -> Vec<ObjectKey> {
     roles.map(|role| role.key().clone()).collect()
 }
 
-/// The rules of the roles that are selected, by selector and name, each rule once.
+/// Returns the rules of the selected roles without duplicates, ordered by selector and then by role
+/// name.
 fn sum(view: &View, role: &Value, key: &ObjectKey) -> Vec<Value> {
     let mut rules: Vec<Value> = Vec::new();
     for selector in role["aggregationRule"]["clusterRoleSelectors"]
@@ -59,7 +61,7 @@ fn sum(view: &View, role: &Value, key: &ObjectKey) -> Vec<Value> {
         .into_iter()
         .flatten()
     {
-        // Validation has refused invalid selectors.
+        // Validation rejects invalid selectors.
         let Ok(selector) = LabelSelector::from_value(selector) else {
             continue;
         };

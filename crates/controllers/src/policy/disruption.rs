@@ -1,7 +1,7 @@
-//! Keeps the status of PodDisruptionBudgets, from which evictions are decided.
+//! Maintains the status of PodDisruptionBudgets, on which eviction decisions are based.
 //!
-//! An eviction writes the budget together with the pod, so a status that was computed before it is
-//! refused as a conflict.
+//! An eviction writes the budget together with the pod, so a status computed before the eviction is
+//! rejected as a conflict.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -22,14 +22,13 @@ use crate::workload::share;
 use crate::{Context, Controller, Outcome, Watch};
 
 const CONDITION: &str = "DisruptionAllowed";
-/// How long a pod in `status.disruptedPods` counts as unhealthy although it is not deleted.
+/// How long a pod in `status.disruptedPods` counts as unhealthy while its deletion is pending.
 const DELETION_WAIT: Duration = Duration::from_mins(2);
-/// When a budget is computed again whose pods have an owner without a readable scale.
+/// The delay before recomputing a budget whose pods have an owner with no readable scale.
 const RETRY: Duration = Duration::from_secs(30);
-/// The rest after a reconcile, for each selected pod.
+/// The minimum pause after a reconcile, per selected pod.
 const REST_A_POD: Duration = Duration::from_micros(20);
 
-/// The controller of PodDisruptionBudgets.
 #[derive(Debug)]
 pub(crate) struct DisruptionController;
 
@@ -60,6 +59,8 @@ impl Controller for DisruptionController {
         let selector = selector_of(&budget);
         let generation = object.metadata().generation;
         let pods = pods.selected(&key.namespace, &selector);
+        // Entries that are still valid are removed from `stale` below. The rest are deleted from
+        // the status.
         let mut stale = PodDisruptionBudget(&budget)
             .status()
             .disrupted_pods()
@@ -124,6 +125,7 @@ impl Controller for DisruptionController {
                 )
             }
             Err(why) => {
+                // Without an expected count, fail safe and allow no disruptions.
                 waits.push(RETRY);
                 let message = format!("Failed to calculate the number of expected pods: {why}");
                 (
@@ -175,7 +177,7 @@ impl Controller for DisruptionController {
     }
 }
 
-/// `expectedPods` and `desiredHealthy`.
+/// Computes `expectedPods` and `desiredHealthy`.
 fn counts(
     view: &View,
     namespace: &str,
@@ -207,7 +209,7 @@ fn counts(
     let mut sizes = BTreeMap::new();
     for owner in owners.into_values() {
         let own = scale_of(owner)?;
-        // During a rollout the ReplicaSets together are larger than their Deployment.
+        // Use the Deployment's size, because its ReplicaSets together are larger during a rollout.
         let parent = own.object.metadata().controller().filter(|parent| {
             own.object.key().resource == REPLICA_SETS && parent.kind == "Deployment"
         });

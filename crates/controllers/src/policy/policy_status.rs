@@ -1,7 +1,7 @@
-//! Keeps `status.observedGeneration` and `status.typeChecking` of ValidatingAdmissionPolicies.
+//! Maintains `status.observedGeneration` and `status.typeChecking` of ValidatingAdmissionPolicies.
 //!
 //! The controller clears the outdated type check, and the API server fills in the new one during
-//! that write. A large policy takes too long to compile on the brain's thread.
+//! that write. A large policy would take too long to compile on the control loop's thread.
 
 use coracle_api::ObjectKey;
 use coracle_api::resources::VALIDATING_ADMISSION_POLICIES;
@@ -10,7 +10,7 @@ use serde_json::json;
 use crate::object::{patch, read};
 use crate::{Context, Controller, Outcome, Watch};
 
-/// Asks for one type check for each generation of a policy.
+/// Requests one type check per generation of a policy.
 #[derive(Debug, Default)]
 pub(crate) struct PolicyStatusController;
 

@@ -1,8 +1,8 @@
-//! Counts the use of each ResourceQuota, which gives back the share of deleted and finished
+//! Recomputes the usage of each ResourceQuota, which releases the amounts of deleted and finished
 //! objects.
 //!
-//! Admission charges a quota together with the object. A count from before that charge is refused
-//! as a conflict, so none is lost.
+//! Admission charges a quota in the same transaction as the object. A recount from before that
+//! charge is rejected as a conflict, so no charge is lost.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,10 +20,9 @@ use crate::object::{patch, read, value_of};
 use crate::pod::PodEntry;
 use crate::{Context, Controller, Outcome, PodIndex, Watch};
 
-/// The rest after a count, for each object that it read.
+/// The minimum pause after a recount, per object read.
 const REST_AN_OBJECT: Duration = Duration::from_micros(100);
 
-/// The controller of ResourceQuotas.
 #[derive(Debug)]
 pub(crate) struct ResourceQuotaController;
 
@@ -60,8 +59,8 @@ impl Controller for ResourceQuotaController {
                     else {
                         continue;
                     };
-                    // A pod that a lost node never confirms as stopped must not block its
-                    // replacement.
+                    // A pod on a lost node is never confirmed as stopped. Release its resources
+                    // after the grace period, so that it does not block its replacement.
                     let end = one
                         .metadata()
                         .deletion_timestamp
@@ -81,6 +80,8 @@ impl Controller for ResourceQuotaController {
                     }
                 }
             } else if quota.covers(&Usage::default()) {
+                // Other resources are limited only by their count, so their objects need not be
+                // read.
                 sums.extend(
                     names
                         .iter()

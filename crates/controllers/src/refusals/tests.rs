@@ -1,5 +1,5 @@
-//! Every controller with each of its actions refused in turn, and keys with more refused actions
-//! than one reconcile has room for.
+//! Tests every controller with each of its actions rejected in turn, and keys with more rejected
+//! actions than fit in one reconcile.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -18,8 +18,8 @@ const COMPLETE: &str = r#"status.conditions=[{"type":"Complete","status":"True",
 const LONG_AGO: &str = "metadata.uid=old metadata.creationTimestamp=2026-01-01T00:00:00Z";
 const EVERY_MINUTE: &str = r#"spec.schedule="*\u0020*\u0020*\u0020*\u0020*""#;
 
-/// The names of some controllers, and a fixture that makes the first one use each of its kinds of
-/// actions.
+/// Returns scenarios: the names of some controllers, and a fixture that makes the first one use
+/// each of its kinds of action.
 fn scenarios() -> Vec<(&'static str, String)> {
     let tracked = r#"metadata.finalizers=["batch.kubernetes.io/job-tracking"]"#;
     let claims = r#"spec.volumeClaimTemplates=[{"metadata":{"name":"d"},"spec":{}}]"#;
@@ -90,7 +90,7 @@ fn scenarios() -> Vec<(&'static str, String)> {
     ]
 }
 
-/// A harness that refuses the actions whose summary begins with `refused`.
+/// Creates a harness that rejects the actions whose summary starts with `refused`.
 fn harness(controllers: &str, fixture: &str, refused: Option<&str>) -> Harness {
     let mut all = crate::all("PEM", &mut Rng::seeded(1));
     all.retain(|controller| controllers.split(' ').any(|name| name == controller.name()));
@@ -106,7 +106,7 @@ fn pass(h: &mut Harness, minutes: u64) {
     }
 }
 
-/// The reasons of the Events and conditions that quote the refusal.
+/// Returns the reasons of the Events and conditions that quote the rejection.
 fn reports(h: &Harness) -> String {
     let events = h
         .world
@@ -151,8 +151,8 @@ fn every_controller_has_a_scenario() {
     );
 }
 
-/// Each line has a refused action, its reports, and the actions that wait for it. All other actions
-/// of the scenario have happened.
+/// Each line shows a rejected action, its reports, and the actions that wait for it. All other
+/// actions of the scenario have been carried out.
 #[test]
 fn a_refusal_is_reported_and_holds_back_only_the_actions_that_depend_on_it() {
     let mut table = String::new();
@@ -379,7 +379,7 @@ fn a_refusal_is_reported_and_holds_back_only_the_actions_that_depend_on_it() {
     assert_eq!(faults, [""; 0]);
 }
 
-/// The lines of more objects than two reconciles take.
+/// Generates fixture lines for more objects than two reconciles can handle.
 fn many(line: impl Fn(usize) -> String) -> String {
     (0..2 * ACTIONS_MAX + 50)
         .map(line)

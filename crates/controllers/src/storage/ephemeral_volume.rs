@@ -8,7 +8,6 @@ use coracle_api::{Object, ObjectKey, storage};
 use crate::object::{controller_key, controller_reference, from_template, warning};
 use crate::{Action, Context, Controller, Failure, Outcome, Watch};
 
-/// The controller of generic ephemeral volumes.
 #[derive(Debug, Default)]
 pub(crate) struct EphemeralVolumeController;
 

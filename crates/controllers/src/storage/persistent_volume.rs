@@ -1,9 +1,9 @@
-//! Binds claims to volumes, provisions and reclaims local volumes, and removes the protecting
+//! Binds claims to volumes, provisions and reclaims local volumes, and removes the protection
 //! finalizers.
 //!
-//! A binding writes the volume first, at the revision that was read, so two claims never get one
-//! volume. The folder of a local volume is its node's business: the node holds the volume with a
-//! finalizer until the folder is gone.
+//! A binding writes the volume first, at the revision that was read, so two claims can never get
+//! the same volume. Each node manages the directories of its local volumes, and holds a volume with
+//! a finalizer until its directory is deleted.
 
 mod claim;
 mod provision;
@@ -28,8 +28,8 @@ const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
 /// The controller of PersistentVolumeClaims and PersistentVolumes.
 #[derive(Debug, Default)]
 pub(crate) struct PersistentVolumeController {
-    /// The last Events of each object that waits. They are not repeated at every change of a node
-    /// or a class.
+    /// The last Events of each waiting object, so that they are not repeated on every change to a
+    /// node or class.
     reported: BTreeMap<ObjectKey, Vec<Action>>,
 }
 
@@ -106,7 +106,7 @@ fn keys<'a>(objects: impl Iterator<Item = &'a Arc<Object>>) -> impl Iterator<Ite
     objects.map(|object| object.key().clone())
 }
 
-/// The claims with this `spec.volumeName`; the empty name gives the unbound ones.
+/// Returns the claims with this `spec.volumeName`. An empty name selects the unbound ones.
 fn claims_naming(view: &View, volume: &str) -> Vec<ObjectKey> {
     keys(view.indexed(&PERSISTENT_VOLUME_CLAIMS, attribute::VOLUME, volume)).collect()
 }

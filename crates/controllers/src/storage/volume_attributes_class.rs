@@ -1,5 +1,5 @@
-//! Removes the protecting finalizer of a deleted VolumeAttributesClass once no volume and no claim
-//! names the class.
+//! Removes the protection finalizer of a deleted VolumeAttributesClass once no volume or claim
+//! refers to it.
 
 use coracle_api::resources::{
     PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, VOLUME_ATTRIBUTES_CLASSES,
@@ -12,7 +12,6 @@ use coracle_store::View;
 use crate::object::{is_held_by, set_finalizer};
 use crate::{Context, Controller, Outcome, Watch};
 
-/// The protection controller of VolumeAttributesClasses.
 #[derive(Debug)]
 pub(crate) struct VolumeAttributesClassProtection;
 
@@ -46,7 +45,7 @@ impl Controller for VolumeAttributesClassProtection {
 
 fn classes_of(_view: &View, user: &Object) -> Vec<ObjectKey> {
     let value = user.value(None);
-    // A volume has the first of these fields too.
+    // A volume also has the first of these fields, so it can be read as a claim here.
     let spec = PersistentVolumeClaim(&value).spec();
     let status = PersistentVolumeClaim(&value).status();
     let target = status

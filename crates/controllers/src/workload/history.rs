@@ -16,13 +16,13 @@ use super::{BATCH_MAX, Owner};
 use crate::Action;
 use crate::object::{controller_reference, delete, patch, selector_of, value_of};
 
-/// No vowels, so that no word appears: the alphabet of generated names.
+/// The alphabet of generated names. It has no vowels, so that it cannot spell words.
 const ALPHABET: &[u8; 27] = b"bcdfghjklmnpqrstvwxz2456789";
-/// The longest beginning of a revision's name, as in Kubernetes.
+/// The maximum length of a revision name's prefix, as in Kubernetes.
 const PREFIX_MAX: usize = 223;
 
-/// A hash of a template: FNV-1a over its canonical bytes and the number of collisions, in digits of
-/// [`ALPHABET`].
+/// Hashes a template with FNV-1a over its canonical bytes and the collision count, and encodes the
+/// result in [`ALPHABET`].
 pub(crate) fn template_hash(template: &Value, collisions: i64) -> String {
     let mut bytes = canonical_json(template);
     if collisions > 0 {
@@ -37,7 +37,6 @@ pub(crate) fn template_hash(template: &Value, collisions: i64) -> String {
         .collect()
 }
 
-/// One ControllerRevision.
 #[derive(Clone, Debug)]
 pub(crate) struct Revision {
     pub(crate) object: Arc<Object>,
@@ -49,7 +48,7 @@ impl Revision {
         &self.object.key().name
     }
 
-    /// The pod template. A client may have written any JSON there.
+    /// Returns the pod template. It may be arbitrary JSON, since clients can write revisions.
     pub(crate) fn template(&self) -> &Value {
         Workload(ControllerRevision(&self.value).data())
             .spec()
@@ -65,15 +64,15 @@ impl Revision {
 /// The revisions of a workload.
 #[derive(Debug)]
 pub(crate) struct History {
-    /// The revision of the workload's template.
+    /// The revision of the workload's current template.
     pub(crate) newest: Revision,
-    /// The others, the oldest first.
+    /// The other revisions, oldest first.
     pub(crate) older: Vec<Revision>,
 }
 
 impl History {
-    /// The history, or the actions that must come first: adopting revisions, or making the template
-    /// the newest one.
+    /// Returns the history, or else the actions that must happen first: adopting revisions, or
+    /// making the current template the newest revision.
     pub(super) fn of(view: &View, set: &Owner<'_>, hash_label: &str) -> Result<Self, Vec<Action>> {
         let selector = selector_of(set.value);
         let mut revisions = Vec::new();
@@ -99,6 +98,8 @@ impl History {
         }
         revisions.sort_by_key(Revision::number);
         let mut template = Workload(set.value).spec().template().json().clone();
+        // Revisions store the template with this directive, so that an undo replaces the template
+        // instead of merging it.
         template["$patch"] = "replace".into();
         let highest = revisions.last().map_or(0, Revision::number);
         let next = highest.saturating_add(1);
@@ -111,6 +112,8 @@ impl History {
                 newest,
                 older: revisions,
             }),
+            // A rollback: the template's existing revision is renumbered rather than recorded
+            // again.
             Some(earlier) => Err(vec![patch(
                 &earlier.object,
                 None,
@@ -120,15 +123,15 @@ impl History {
         }
     }
 
-    /// Deletes the oldest revisions beyond `revisionHistoryLimit`. Those whose `label_of` is in
-    /// `used` stay and do not count.
+    /// Deletes the oldest revisions beyond `revisionHistoryLimit`. Revisions whose `label_of` is in
+    /// `used` are kept and do not count toward the limit.
     pub(super) fn prune(
         &self,
         set: &Value,
         used: &BTreeSet<&str>,
         label_of: fn(&Revision) -> &str,
     ) -> Vec<Action> {
-        // A StatefulSet with a negative limit keeps all.
+        // A StatefulSet with a negative limit keeps all revisions.
         let limit = usize::try_from(Workload(set).spec().revision_history_limit().unwrap_or(10))
             .unwrap_or(usize::MAX);
         let unused = self.older.iter().rev().filter(|revision| {
@@ -142,8 +145,8 @@ impl History {
     }
 }
 
-/// Creates the revision of a template. If its name is taken, counts a collision, which changes the
-/// hash.
+/// Creates the revision for a template. If its name is taken, increments the collision count
+/// instead, which changes the hash.
 fn record(
     view: &View,
     set: &Owner<'_>,

@@ -1,7 +1,7 @@
-//! The back-off of a set whose pods fail at once. Without it, a node that refuses them would get
-//! new pods without end.
+//! Backoff for a set whose pods fail immediately. Without it, a node that rejects them would be
+//! sent new pods endlessly.
 //!
-//! Kubernetes has this for DaemonSets and Jobs; the waits are a DaemonSet's.
+//! Kubernetes does this for DaemonSets and Jobs; the delays are those of a DaemonSet.
 
 use std::time::Duration;
 
@@ -10,34 +10,35 @@ use coracle_base::{Backoff, Instant, Now};
 
 use crate::pod::PodEntry;
 
-/// A pod that fails within this age counts as failing at once. Its replacement would probably fail
-/// too.
+/// A pod that fails before this age counts as failing immediately. Its replacement would probably
+/// fail too.
 const AT_ONCE: Duration = Duration::from_mins(1);
-/// The first pod that fails at once is replaced at once, the next ones after these waits.
+/// The initial delay. The first pod that fails immediately is replaced without delay; later ones
+/// wait from this long up to `MAX`.
 const INITIAL: Duration = Duration::from_secs(1);
 const MAX: Duration = Duration::from_mins(15);
 
-/// The record of pods that failed at once. It may be lost: then the waits begin anew.
+/// The record of pods that failed immediately. If it is lost, the backoff starts over.
 #[derive(Debug, Default)]
 pub(crate) struct Hold {
-    /// The set's generation: another template, or another number of pods, is tried without a wait.
+    /// The set's generation. A new template or replica count is tried without delay.
     generation: i64,
-    /// The last change of a pod that failed at once.
+    /// The revision of the most recent pod that failed immediately.
     seen: Revision,
-    /// From the first failure on; with the time of the last one.
+    /// The backoff and the time of the last failure; `None` before the first failure.
     backoff: Option<(Backoff, Instant)>,
     until: Instant,
 }
 
 impl Hold {
-    /// Whether a failure still counts towards the next wait.
+    /// Whether the last failure is recent enough to affect the next delay.
     pub(crate) fn is_recent(&self, now: Now) -> bool {
         self.backoff
             .is_some_and(|(_, last)| now.mono.saturating_since(last) <= MAX * 2)
     }
 
-    /// Takes note of the set's pods. The answer is how long no pod is created, and the name of a
-    /// pod whose failure is news.
+    /// Records the set's failed pods. While backing off, returns the remaining delay, and the name
+    /// of the pod that caused it if that failure is new.
     pub(crate) fn note(
         &mut self,
         now: Now,
@@ -65,7 +66,8 @@ impl Hold {
             .max_by_key(|entry| entry.object.revision());
         let news = last.filter(|entry| entry.object.revision() > self.seen);
         self.seen = news.map_or(self.seen, |entry| entry.object.revision());
-        // Pods that were created together fail together, which counts once.
+        // Pods that were created together fail together, so failures during a delay do not extend
+        // it.
         let counts = news.filter(|_| self.until <= now.mono);
         if counts.is_some() {
             let wait = match &mut self.backoff {

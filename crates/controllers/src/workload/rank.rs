@@ -1,9 +1,10 @@
-//! Which pods of a set go first when there are too many.
+//! Ranks the pods of a set for deletion when it has too many.
 //!
-//! Source of the order:
-//! <https://kubernetes.io/docs/concepts/workloads/controllers/replicaset/#scaling-a-replicaset>.
-//! One rule is added: a pod that is ready and not yet available goes before one that is. A rolling
-//! update takes the former off a set and counts on the latter, which Kubernetes leaves to chance.
+//! The order follows
+//! <https://kubernetes.io/docs/concepts/workloads/controllers/replicaset/#scaling-a-replicaset>,
+//! with one extra rule: a pod that is ready but not yet available is deleted before an available
+//! one. A rolling update removes the former and relies on the latter, whereas Kubernetes leaves
+//! this to chance.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -15,7 +16,7 @@ use coracle_base::Timestamp;
 use crate::Context;
 use crate::pod::PodEntry;
 
-/// The `surplus` pods that are deleted first. A pod is available once it has been ready for
+/// Returns the `surplus` pods to delete first. A pod is available once it has been ready for
 /// `min_ready`.
 pub(crate) fn first_to_go(
     context: Context<'_>,
@@ -33,6 +34,7 @@ pub(crate) fn first_to_go(
             .get(pod.spec.node_name.as_str())
             .copied()
             .unwrap_or(0);
+        // Smaller keys are deleted first, and `false` sorts before `true`.
         (
             !pod.spec.node_name.is_empty(),
             phase_rank(&pod.status.phase),
@@ -58,8 +60,8 @@ fn phase_rank(phase: &str) -> u8 {
     }
 }
 
-/// The base-2 logarithm of an age: pods of about the same age are equals, and chance (their uid)
-/// decides. An unknown time counts as the youngest.
+/// Returns the base-2 logarithm of an age, so that pods of similar age tie and their random uids
+/// decide. An unknown time counts as the youngest.
 fn age_bucket(since: Option<Timestamp>, now: Timestamp) -> u32 {
     since.map_or(0, |since| {
         1 + now

@@ -1,8 +1,8 @@
-//! The reconcile of workloads whose pods each fill a slot: an ordinal of a StatefulSet, or a node
-//! of a DaemonSet.
+//! The shared reconcile of workloads whose pods each fill a slot: an ordinal of a StatefulSet, or a
+//! node of a DaemonSet.
 //!
-//! It claims the pods, keeps the revisions, backs off failed pods for each slot, and writes the
-//! status. The kind decides about the slots.
+//! It claims the pods, maintains the revisions, backs off failed pods per slot, and writes the
+//! status. Each kind decides what to do with its slots.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,7 +18,7 @@ use crate::object::{label, patch_status, read, warning};
 use crate::pod::PodEntry;
 use crate::{Action, Context, Outcome};
 
-/// The data of one kind.
+/// The parameters that differ between workload kinds.
 #[derive(Debug)]
 pub(crate) struct Kind {
     pub(crate) gvk: Gvk,
@@ -26,7 +26,7 @@ pub(crate) struct Kind {
     pub(crate) hash_label: &'static str,
     /// The value of [`CONTROLLER_REVISION_LABEL`] for the pods of a revision.
     pub(crate) label_of: fn(&Revision) -> &str,
-    /// Whether a selected pod, the second argument, may belong to the set.
+    /// Whether a selected pod (the second argument) may belong to the set (the first).
     pub(crate) is_member: fn(&Object, &Object) -> bool,
     /// The name of a pod's slot.
     pub(crate) slot_of: fn(&View, &PodEntry) -> String,
@@ -42,12 +42,12 @@ pub(crate) struct Round<'a> {
     pub(crate) history: History,
     /// All pods of the set.
     pub(crate) pods: Vec<PodEntry>,
-    /// The ended pods whose back-off is over. The kind deletes them.
+    /// The terminated pods whose backoff has expired. The kind deletes them.
     pub(crate) ended: Vec<PodEntry>,
 }
 
 impl Round<'_> {
-    /// Whether the pod stays, and has been ready for `minReadySeconds`.
+    /// Whether the pod is active and has been ready for `minReadySeconds`.
     pub(crate) fn is_available(&self, entry: &PodEntry) -> bool {
         entry.is_active() && self.until_available(entry) == Some(Duration::ZERO)
     }
@@ -66,16 +66,17 @@ impl Round<'_> {
 struct Progress {
     uid: Option<Uid>,
     batches: Batches,
-    /// The slots whose pods failed lately.
+    /// The backoff of each slot whose pod failed recently.
     holds: BTreeMap<String, Hold>,
 }
 
-/// A controller's memory of its sets. A new leader starts without it, which shortens back-offs.
+/// A controller's in-memory state for its sets. A new leader starts without it, which shortens
+/// backoffs.
 #[derive(Debug, Default)]
 pub(crate) struct Slotted(BTreeMap<ObjectKey, Progress>);
 
 impl Slotted {
-    /// Reconciles a set. `decide` adds the actions on pods, and returns the fields of the status.
+    /// Reconciles a set. `decide` adds the actions on pods and returns the status fields.
     pub(crate) fn reconcile(
         &mut self,
         kind: &Kind,
@@ -91,6 +92,7 @@ impl Slotted {
             return Outcome::default();
         };
         let progress = self.0.entry(key.clone()).or_default();
+        // A set recreated under the same name must not inherit the old one's backoffs.
         if progress.uid != object.metadata().uid {
             *progress = Progress {
                 uid: object.metadata().uid.clone(),
@@ -104,8 +106,8 @@ impl Slotted {
             finalizer: None,
         };
         let mut actions = Vec::new();
-        // An ended orphan still holds the name of its slot, so the set adopts it in order to
-        // replace it.
+        // Adopt terminated orphans too. One still occupies its slot's name, so the set must own it
+        // in order to replace it.
         let pods = set.claim_where(
             pods,
             |pod| (kind.is_member)(&object, pod),
@@ -171,7 +173,8 @@ impl Slotted {
         } else {
             Duration::ZERO
         };
-        // The stored status may still name a revision as the current one.
+        // Prune only after the status is written, because the stored status may still name one of
+        // these revisions as current.
         let pruned = pruned
             .into_iter()
             .map(|deletion| deletion.after([key.clone()]));

@@ -1,4 +1,4 @@
-//! How much the nodes of a cluster have to give.
+//! Options for the capacity of nodes and of the cluster.
 
 use std::net::Ipv4Addr;
 
@@ -7,12 +7,12 @@ use coracle_node::Capacity;
 use crate::ClusterBuilder;
 
 impl ClusterBuilder {
-    /// A node's capacity: thousandths of a core, bytes of memory, pods. The default is the size of
-    /// the machine or the cgroup, and 110 pods. All of a stated capacity is allocatable, unless the
-    /// builder also states reserved memory.
+    /// Sets a node's capacity in millicores, bytes of memory and pods. The default is the size of
+    /// the machine or cgroup, and 110 pods. An explicit capacity is fully allocatable, unless you
+    /// also set reserved memory.
     ///
-    /// A new node with more than 127 pods gets a larger address range, if the cluster's range has
-    /// room. The maximum is ten thousand pods.
+    /// A new node with room for more than 127 pods gets a larger address range, if the cluster's
+    /// range has space for it. The maximum is 10,000 pods.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
@@ -34,7 +34,8 @@ impl ClusterBuilder {
         self
     }
 
-    /// The most pods of a node: the kubelet's `maxPods`. Fake nodes ignore it.
+    /// Sets the maximum number of pods per node, like the kubelet's `maxPods`. Fake nodes ignore
+    /// it.
     ///
     /// An existing node keeps its address range. A pod waits if that range has no free address.
     #[must_use]
@@ -43,10 +44,11 @@ impl ClusterBuilder {
         self
     }
 
-    /// The bytes of a WebAssembly guest's call stack, from 256 KiB to 256 MiB. The default is 4
-    /// MiB. The start fails for another size.
+    /// Sets the stack size of WebAssembly guests in bytes, from 256 KiB to 256 MiB. The default is
+    /// 4 MiB. [`Self::start`] fails if the size is out of range.
     ///
-    /// Only the pages that a guest reaches take memory, and they do not count against its limit.
+    /// Only the pages that a guest touches use memory, and they do not count against its memory
+    /// limit.
     #[cfg(feature = "wasm")]
     #[must_use]
     pub fn guest_stack(mut self, bytes: u64) -> Self {
@@ -54,38 +56,39 @@ impl ClusterBuilder {
         self
     }
 
-    /// The bytes of memory that pods cannot get. The default is a quarter of the machine's or the
-    /// cgroup's memory, and at most 2 GiB.
+    /// Sets how many bytes of memory are withheld from pods. The default is a quarter of the
+    /// machine's or cgroup's memory, up to 2 GiB.
     ///
-    /// The start fails if pods would get nothing. Fake nodes and virtual time reserve nothing.
+    /// [`Self::start`] fails if no memory would be left for pods. Nothing is reserved on fake nodes
+    /// or under virtual time.
     #[must_use]
     pub fn reserved_memory(mut self, bytes: u64) -> Self {
         self.config.reserved_memory = Some(bytes);
         self
     }
 
-    /// The thresholds below which a node reports pressure and evicts pods. Fake nodes and virtual
-    /// time never measure the machine.
+    /// Sets the thresholds below which a node reports pressure and evicts pods. Fake nodes and
+    /// nodes under virtual time never measure the machine.
     #[must_use]
     pub fn eviction_hard(mut self, thresholds: crate::EvictionThresholds) -> Self {
         self.config.eviction = thresholds;
         self
     }
 
-    /// The range from which each node gets a /24 for its pods; 10.42.0.0/16 by default. Fake nodes
-    /// need no room in it.
+    /// Sets the pod address range, from which each node gets a /24. The default is 10.42.0.0/16.
+    /// Fake nodes take up no space in it.
     ///
-    /// The cluster's first start decides. Later starts, joining members and restored backups keep
-    /// that range, and refuse another.
+    /// The range is fixed when the cluster first starts. Later starts, joining members and restored
+    /// backups keep it, and reject a different one.
     #[must_use]
     pub fn pod_range(mut self, network: Ipv4Addr, prefix: u8) -> Self {
         self.config.pod_range = Some((network, prefix));
         self
     }
 
-    /// The size of all stored objects from which the cluster refuses new ones, in bytes: at least 4
-    /// MiB. The default, 0, is an eighth of the smallest voter's memory. Deletions always work. The
-    /// setting is persistent and applies to the whole cluster.
+    /// Sets the total size of stored objects, in bytes, at which the cluster rejects new ones. The
+    /// minimum is 4 MiB. The default, 0, means one eighth of the smallest voter's memory. Deletions
+    /// always succeed. The setting is persistent and applies to the whole cluster.
     #[must_use]
     pub fn store_quota(mut self, bytes: u64) -> Self {
         self.config

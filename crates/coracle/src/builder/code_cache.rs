@@ -1,4 +1,4 @@
-//! The option that selects where a cluster in memory caches compiled code.
+//! The option that selects where an in-memory cluster caches compiled code.
 
 use std::path::PathBuf;
 
@@ -7,16 +7,17 @@ use coracle_member::config::CodeCache;
 use crate::ClusterBuilder;
 
 impl ClusterBuilder {
-    /// The folder in which a cluster in memory keeps the machine code of its images; `None` keeps
-    /// no code. Members, tests and later runs then compile each image once. A cluster with a [data
-    /// directory](Self::data_dir) keeps its code there instead.
+    /// Sets the directory in which an in-memory cluster caches the machine code of its images, or
+    /// disables the cache with `None`. With a cache, each image is compiled only once across
+    /// members, tests and runs. A cluster with a [data directory](Self::data_dir) keeps its code
+    /// there instead.
     ///
-    /// For a test or a bench that cargo has built, the default is `coracle-code` in its profile's
-    /// folder, such as `target/debug`. Other programs have no default. The folder holds at most 256
-    /// files and 1 GiB, and processes may share it.
+    /// For tests and benches built by cargo, the default is `coracle-code` in the profile's
+    /// directory, such as `target/debug`. Other programs have no default. The directory holds at
+    /// most 256 files and 1 GiB, and can be shared between processes.
     ///
-    /// The folder must belong to this user, with mode 700. Otherwise the cluster logs a warning and
-    /// compiles without it.
+    /// The directory must be owned by the current user and have mode 700. Otherwise, the cluster
+    /// logs a warning and compiles without the cache.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]

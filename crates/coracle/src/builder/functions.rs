@@ -1,5 +1,5 @@
-//! The options that make the host a part of its cluster: functions as containers, and tower
-//! services as Services.
+//! Options that run the host's own code in the cluster: functions as containers, and tower services
+//! as Services.
 
 use bytes::Bytes;
 use coracle_member::services;
@@ -10,16 +10,18 @@ use hyper::body::Incoming;
 use crate::ClusterBuilder;
 
 impl ClusterBuilder {
-    /// Registers an async function under an image name. Each start of a container with that image
-    /// calls it.
+    /// Registers an async function under an image name. The function is called each time a
+    /// container with that image starts.
     ///
-    /// Its result is the exit code ([`IntoExitCode`]), and a panic is a crash with code 101. The
-    /// [`Context`] has the container's arguments, environment, volumes, log and network. The
-    /// scheduler places such pods only on members that have the function.
+    /// The return value becomes the exit code (see [`IntoExitCode`]), and a panic counts as a crash
+    /// with code 101. The [`Context`] gives access to the container's arguments, environment,
+    /// volumes, log and network. The scheduler only places such pods on members that have the
+    /// function.
     ///
-    /// The function is trusted code on the host's own runtime: it must not block, and no limit of
-    /// CPU or memory stops it. It needs no WebAssembly runtime, and gives a cluster under virtual
-    /// time a node. A later function replaces one of the same name.
+    /// The function is trusted code that runs on the host's own async runtime. It must not block,
+    /// and CPU and memory limits do not apply to it. It needs no WebAssembly runtime. Under virtual
+    /// time, registering a function gives the cluster a node. Registering the same name again
+    /// replaces the earlier function.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
@@ -52,12 +54,12 @@ impl ClusterBuilder {
         self
     }
 
-    /// Makes a tower service, such as an axum router, the Service `name` on port 80 in the
-    /// namespace `default`.
+    /// Exposes a tower service, such as an axum router, as the Service `name` on port 80 in the
+    /// `default` namespace.
     ///
-    /// [`Self::start`] applies the Service and a DaemonSet of that name, and waits until the
-    /// Service answers. Each member that made this call runs one pod, which serves as
-    /// [`Context::serve`] does. For other ports or namespaces, use that method in a
+    /// [`Self::start`] applies a Service and a DaemonSet with that name, and waits until the
+    /// Service responds. Each member that registered the service runs one pod, which serves it like
+    /// [`Context::serve`]. For other ports or namespaces, call that method from a
     /// [`Self::function`].
     ///
     /// ```

@@ -9,11 +9,11 @@ use coracle_testing::client::{TestClient, boxed};
 use super::{Cluster, ClusterMember, ClusterResult};
 
 impl Cluster {
-    /// A `kube::Client` that talks to the cluster without a socket, as the user `admin`.
+    /// Returns a `kube::Client` that talks to the cluster in-process, as the user `admin`.
     ///
     /// Each request goes to a running member of this process, so the client survives a failover. A
-    /// watch ends with its member, and kube's watcher resumes it on another. While no member runs,
-    /// a request fails after 100 ms with a 503.
+    /// watch ends when its member stops, and kube's watcher resumes it on another. While no member
+    /// is running, requests fail with a 503 after 100 ms.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
@@ -44,30 +44,30 @@ impl Cluster {
 }
 
 impl ClusterMember<'_> {
-    /// A `kube::Client` of this member alone, without a socket, as the user `admin`.
+    /// Returns a `kube::Client` that talks only to this member, in-process, as the user `admin`.
     ///
-    /// While the member is stopped, a request fails after 100 ms with a 503. The client works again
-    /// after a restart.
+    /// While the member is stopped, requests fail with a 503 after 100 ms. The client works again
+    /// once the member restarts.
     ///
     /// # Errors
     ///
-    /// When the member is not running.
+    /// Fails if the member is not running.
     pub fn client(&self) -> ClusterResult<kube::Client> {
         self.server().map(|_| self.cluster.client_of(Some(self.id)))
     }
 }
 
 impl Cluster {
-    /// A [`TestClient`] with this user name.
+    /// Returns a [`TestClient`] with this user name.
     pub fn test_client(&self, user: &str) -> TestClient {
         TestClient::new(self.members.connector(), user)
     }
 
-    /// Runs a controller with the client of a new [`TestClient`], until that is dropped.
+    /// Runs a controller with a new [`TestClient`] until the returned client is dropped.
     ///
-    /// The function's future stands for the controller's process. After a [crash](Fault::crash), a
-    /// panic or a return, the function gets a new client. The old client then sends nothing more,
-    /// even from tasks that the controller has spawned.
+    /// The function's future represents the controller's process. After a [crash](Fault::crash), a
+    /// panic or a return, the function is called again with a new client. The old client then sends
+    /// no more requests, even from tasks that the controller spawned.
     pub fn controller<F>(
         &self,
         user: &str,

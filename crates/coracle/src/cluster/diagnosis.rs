@@ -1,5 +1,5 @@
-//! The text behind a timeout of `wait_for`: whether the object exists, its status, and why its pods
-//! do not run.
+//! The diagnosis that accompanies a `wait_for` timeout: whether the object exists, its status, and
+//! why its pods are not running.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -10,14 +10,14 @@ use coracle_api::{Object, ObjectKey};
 use coracle_store::View;
 use serde_json::Value;
 
-/// How many names, pods and Events the text lists, each.
+/// The maximum number of names, of pods and of Events that a diagnosis lists.
 const LISTED_MAX: usize = 5;
 /// How many direct and indirect dependents the search visits.
 const DEPENDENTS_MAX: usize = 1000;
-/// How many characters a line has.
+/// The maximum length of a line, in characters.
 const LINE_MAX: usize = 2000;
 
-/// Indented lines, each behind a line break.
+/// Returns the diagnosis as indented lines, each preceded by a line break.
 pub(super) fn of(view: &View, key: &ObjectKey) -> String {
     let lines = view
         .object(key)
@@ -61,6 +61,8 @@ fn present(view: &View, object: &Arc<Object>) -> Vec<String> {
             metadata.finalizers
         ));
     }
+    // Collect the dependents breadth-first. Each UID is expanded once, so a cycle of owner
+    // references cannot loop.
     let mut family = vec![object];
     let mut uids = BTreeSet::new();
     let mut next = 0;
@@ -108,7 +110,7 @@ fn reason(state: &Value) -> String {
         .join(": ")
 }
 
-/// Why a pod is not ready; `None` for a pod that is ready or has succeeded.
+/// Returns why a pod is not ready, or `None` if it is ready or has succeeded.
 fn trouble(status: &Value) -> Option<String> {
     let list = |field: &str| status[field].as_array().into_iter().flatten();
     if PodStatus(status).ready().is_true() || status["phase"] == "Succeeded" {

@@ -1,5 +1,5 @@
-//! Faults of the cluster itself: cut links, failed nodes, a wall clock that jumps, and pods that go
-//! or crash.
+//! Faults in the cluster itself: network partitions, failed nodes, clock jumps, and evicted or
+//! crashed pods.
 
 use std::time::SystemTime;
 
@@ -14,8 +14,8 @@ use super::{Cluster, ClusterResult};
 use crate::{Error, ErrorKind};
 
 impl Cluster {
-    /// Drops all messages between two members, until [`Self::repair`]. Clients and the traffic of
-    /// pods still reach both.
+    /// Drops all messages between two members until [`Self::repair`] is called. Clients and pod
+    /// traffic still reach both.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
@@ -32,22 +32,22 @@ impl Cluster {
     ///
     /// # Panics
     ///
-    /// When this process has no such member, or both are the same.
+    /// Panics if this process has no such member, or if both IDs are the same.
     #[track_caller]
     pub fn partition(&self, one: u64, other: u64) {
         self.set_link(one, other, false);
         self.set_link(other, one, false);
     }
 
-    /// Drops the messages from one member to another, and delivers those of the other direction. It
-    /// panics as [`Self::partition`] does.
+    /// Drops messages from one member to another, but still delivers those in the opposite
+    /// direction. Panics in the same cases as [`Self::partition`].
     #[track_caller]
     pub fn partition_oneway(&self, from: u64, to: u64) {
         self.set_link(from, to, false);
     }
 
-    /// Delivers the messages between two members again, in both directions. It panics as
-    /// [`Self::partition`] does.
+    /// Restores message delivery between two members in both directions. Panics in the same cases
+    /// as [`Self::partition`].
     #[track_caller]
     pub fn repair(&self, one: u64, other: u64) {
         self.set_link(one, other, true);
@@ -63,12 +63,12 @@ impl Cluster {
             .set_link(self.member(from).id, self.member(to).id, delivers);
     }
 
-    /// Sets the cluster's wall clock, forward or back. Timers keep their durations, and the clocks
-    /// of WebAssembly guests do not move.
+    /// Moves the cluster's wall clock forward or back. Timers keep their durations, and the clocks
+    /// of WebAssembly guests are not affected.
     ///
     /// # Errors
     ///
-    /// Without [`crate::ClusterClock::Virtual`], and for a time before 1970 or after 2200.
+    /// Fails without [`crate::ClusterClock::Virtual`], or if the time is before 1970 or after 2200.
     pub fn set_time(&self, time: SystemTime) -> ClusterResult<()> {
         const SECONDS_UNTIL_2200: u64 = 7_258_118_400;
         let since = time
@@ -92,23 +92,23 @@ impl Cluster {
                 "only a virtual clock can be set",
             ));
         }
-        // Each member steps, and quiescent ones wake.
+        // Make every member take a step, including quiescent ones, so that they see the new time.
         self.members.process.peers.links_changed();
         Ok(())
     }
 
-    /// Silences a fake node, until [`Self::recover_node`]. After its grace the cluster taints it,
-    /// and later replaces its pods.
+    /// Makes a fake node stop reporting until [`Self::recover_node`] is called. After the node
+    /// grace period, the cluster taints the node and later replaces its pods.
     ///
     /// # Errors
     ///
-    /// When there is no such node, or it is a member's own. That one fails with
-    /// [`super::ClusterMember::kill`].
+    /// Fails if there is no such node, or if it is a member's real node. Use
+    /// [`super::ClusterMember::kill`] to fail a real node.
     pub async fn fail_node(&self, name: &str) -> ClusterResult<()> {
         self.mark_node(name, FakeState::Failed).await
     }
 
-    /// Lets a failed fake node report again. It has the errors of [`Self::fail_node`].
+    /// Lets a failed fake node report again. Fails in the same cases as [`Self::fail_node`].
     pub async fn recover_node(&self, name: &str) -> ClusterResult<()> {
         self.mark_node(name, FakeState::Running).await
     }
@@ -132,11 +132,12 @@ impl Cluster {
             .await
     }
 
-    /// Evicts a pod as `kubectl drain` does. Name it as `web`, or with a namespace as `shop/web`.
+    /// Evicts a pod as `kubectl drain` does. Write the pod as `web`, or with a namespace as
+    /// `shop/web`.
     ///
     /// # Errors
     ///
-    /// When there is no such pod, or a disruption budget refuses.
+    /// Fails if there is no such pod, or if a disruption budget forbids the eviction.
     pub async fn evict_pod(&self, pod: &str) -> ClusterResult<()> {
         let ObjectKey {
             namespace, name, ..
@@ -148,12 +149,13 @@ impl Cluster {
             .await
     }
 
-    /// Kills the running containers of a pod, which exit with code 137. The pod's restart policy
-    /// decides what follows.
+    /// Kills a pod's running containers, which exit with code 137. The pod's restart policy
+    /// determines what happens next.
     ///
     /// # Errors
     ///
-    /// When there is no such pod, it runs no container, or its node is on another machine.
+    /// Fails if there is no such pod, it has no running container, or its node is on another
+    /// machine.
     pub fn crash_pod(&self, pod: &str) -> ClusterResult<()> {
         let object = self.object(&pod_key(pod))?;
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();

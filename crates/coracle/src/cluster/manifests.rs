@@ -15,14 +15,14 @@ use super::{Cluster, ClusterResult, diagnosis};
 use crate::{Error, ErrorKind};
 
 impl Cluster {
-    /// Applies a text, a file, a folder or a typed object ([`IntoManifest`]), and ends where
-    /// `kubectl apply` would.
+    /// Applies a manifest with the same end result as `kubectl apply`. The manifest can be a
+    /// string, a file, a directory or a typed object (see [`IntoManifest`]).
     ///
-    /// **It forces conflicts:** the field manager `coracle` takes over the fields that others have
-    /// set. [`Self::apply_with`] can refuse instead.
+    /// **This forces conflicts:** the field manager `coracle` takes over fields that other managers
+    /// have set. Use [`Self::apply_with`] to fail on conflicts instead.
     ///
-    /// Namespaces and definitions go first, and a dry run checks all objects before the first
-    /// write. Objects without a namespace go to `default`.
+    /// Namespaces and CRDs are applied first, and a dry run checks all objects before the first
+    /// write. Objects without a namespace go into `default`.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
@@ -45,15 +45,16 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Invalid`] for an unreadable or empty manifest, and [`ErrorKind::Api`] for a
-    /// refused object. The error has the first refusal's [`Error::status`] and [`Error::location`].
-    /// Its last line says whether other objects were written.
+    /// Returns [`ErrorKind::Invalid`] if the manifest is unreadable or empty, and
+    /// [`ErrorKind::Api`] if an object is rejected. The error carries the [`Error::status`] and
+    /// [`Error::location`] of the first rejection, and its last line says whether other objects
+    /// were written.
     pub async fn apply<M>(&self, manifest: impl IntoManifest<M>) -> ClusterResult<Vec<Applied>> {
         self.apply_with(manifest, &ApplyOptions::new().force(true))
             .await
     }
 
-    /// Applies a manifest with options. It forces conflicts only with [`ApplyOptions::force`].
+    /// Applies a manifest with options. Conflicts are only forced with [`ApplyOptions::force`].
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
@@ -67,8 +68,9 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// As [`Self::apply`]. A wait ends in [`ErrorKind::Timeout`] or [`ErrorKind::Failed`], with a
-    /// sentence for each object that is not ready.
+    /// Fails in the same cases as [`Self::apply`]. An unsuccessful wait returns
+    /// [`ErrorKind::Timeout`] or [`ErrorKind::Failed`], with an explanation for each object that is
+    /// not ready.
     pub async fn apply_with<M>(
         &self,
         manifest: impl IntoManifest<M>,
@@ -78,8 +80,8 @@ impl Cluster {
             .await
     }
 
-    /// Deletes the objects of a manifest, in the reverse order of an apply. An absent object is no
-    /// error. The call does not wait.
+    /// Deletes the objects of a manifest, in the reverse order of an apply. A missing object is not
+    /// an error. This does not wait for the objects to disappear.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
@@ -94,17 +96,18 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// As [`Self::apply`].
+    /// Fails in the same cases as [`Self::apply`].
     pub async fn delete<M>(&self, manifest: impl IntoManifest<M>) -> ClusterResult<Vec<Applied>> {
         self.delete_with(manifest, &ApplyOptions::new()).await
     }
 
-    /// Deletes the objects of a manifest with a namespace, as a dry run, or with a wait until they
-    /// are gone.
+    /// Deletes the objects of a manifest with options, which can set a namespace, request a dry
+    /// run, or wait until the objects are gone.
     ///
     /// # Errors
     ///
-    /// As [`Self::apply_with`], and for options with a field manager, force or pruning.
+    /// Fails in the same cases as [`Self::apply_with`], and if the options set a field manager,
+    /// force or pruning.
     pub async fn delete_with<M>(
         &self,
         manifest: impl IntoManifest<M>,
@@ -136,7 +139,7 @@ impl Cluster {
             .into_result()
     }
 
-    /// Waits until an object meets a [`Condition`]. Name the object as `deployment/web`, or with a
+    /// Waits until an object meets a [`Condition`]. Write the object as `deployment/web`, or with a
     /// namespace as `shop/deployment/web`. It need not exist yet.
     ///
     /// ```
@@ -152,15 +155,15 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// - [`ErrorKind::Invalid`] at once, for an unserved kind or a condition that the kind does not
-    ///   have. A definition does not list the types of its conditions, so a misspelt one of a
-    ///   custom kind waits.
-    /// - [`ErrorKind::Failed`] as soon as a pod has ended, a Job has failed or a rollout has
+    /// - [`ErrorKind::Invalid`] immediately, if the kind is not served or has no such condition. A
+    ///   CRD does not list its condition types, so a misspelled condition on a custom kind just
+    ///   waits.
+    /// - [`ErrorKind::Failed`] as soon as a pod has terminated, a Job has failed or a rollout has
     ///   exceeded its deadline, if that rules out `Ready`, `RolledOut` or `Complete`.
     /// - [`ErrorKind::Timeout`] after `timeout`.
     ///
-    /// The last two give the cause in their first line. Further lines have the status, the pods in
-    /// trouble and the last warnings.
+    /// For the last two, the first line of the message gives the cause. Further lines show the
+    /// status, unhealthy pods and recent warnings.
     pub async fn wait_for(
         &self,
         object: &str,
@@ -203,6 +206,8 @@ impl Cluster {
         let look = |view: &View| {
             let found = view.object(&key);
             if matches!(condition, Condition::Deleted) {
+                // Compare UIDs, because the object may already have been recreated under the same
+                // name.
                 let is_same = found
                     .zip(first.as_ref())
                     .is_some_and(|(now, first)| now.metadata().uid == first.metadata().uid);
@@ -218,7 +223,7 @@ impl Cluster {
         };
         let began = tokio::time::Instant::now();
         let mut waited = caller.until(timeout, look).await;
-        // Another member of this process takes over from one that has stopped.
+        // If the member stops, continue on another member of this process.
         while matches!(waited, Err(Interrupted::Stopped))
             && self.server().replica.views.has_changed().is_ok()
         {

@@ -1,4 +1,4 @@
-//! The host in its cluster's network: its connections to Services and pods, and its own Services.
+//! Connects the host to the Services and pods of its cluster.
 
 use std::io;
 
@@ -8,8 +8,8 @@ use coracle_runtime_function::{Connection, HttpClient, http_client};
 use super::Cluster;
 
 impl Cluster {
-    /// Opens a TCP connection to a Service or a pod, on any member. Within this process it uses no
-    /// socket.
+    /// Opens a TCP connection to a Service or pod on any member. A connection within this process
+    /// uses no socket.
     ///
     /// | `host` | leads to |
     /// | --- | --- |
@@ -17,13 +17,13 @@ impl Cluster {
     /// | `web-0.shop.pod` | the pod `web-0` in the namespace `shop`, ready or not |
     /// | `10.42.0.130` | the Service or the pod with this address |
     ///
-    /// A connection wakes a Service that was scaled to zero. NetworkPolicies treat the host as a
-    /// node. The module [`function`](crate::function) has an example.
+    /// Connecting wakes a Service that was scaled to zero. NetworkPolicies treat the host as a
+    /// node. See the [`function`](crate::function) module for an example.
     ///
     /// # Errors
     ///
-    /// When the cluster has no such name. `ConnectionRefused` when no pod is ready, nothing
-    /// listens, or no member runs.
+    /// Fails if the name does not resolve in the cluster. Returns `ConnectionRefused` if no pod is
+    /// ready, nothing listens on the port, or no member is running.
     pub async fn connect(&self, host: &str, port: u16) -> io::Result<Connection> {
         self.members.dialer()(Destination {
             host: host.to_owned(),
@@ -32,8 +32,8 @@ impl Cluster {
         .await
     }
 
-    /// An HTTP client for Services and pods, with the hosts of [`Self::connect`]. It survives a
-    /// failover.
+    /// Returns an HTTP client for Services and pods, which accepts the same host names as
+    /// [`Self::connect`]. The client survives a failover.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]

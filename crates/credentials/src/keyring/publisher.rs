@@ -1,4 +1,4 @@
-//! The task that saves replaced keys, and tells the other members this member's admin token.
+//! The task that saves rotated keys and publishes this member's admin token to the other members.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use coracle_replica::replica::Replica;
 
 use super::Keyring;
 
-/// The wait after a failure to save the keys or to publish the token.
+/// The delay before retrying after a failure to save the keys or publish the token.
 const RETRY: Duration = Duration::from_secs(5);
 
 /// Keeps a member's data directory and its published token up to date with its keyring.
@@ -30,6 +30,7 @@ impl TokenPublisher {
         let keeping = async {
             loop {
                 let failure = self.publish().await.err();
+                // Warn only once per run of consecutive failures.
                 if let Some(status) = failure.as_ref().filter(|_| !has_failed) {
                     tracing::warn!(
                         why = status.message,
@@ -47,7 +48,7 @@ impl TokenPublisher {
         self.replica.shutdown.run_until_cancelled(keeping).await;
     }
 
-    /// Saves replaced keys, and then tells the other members this one's token.
+    /// Saves rotated keys, then publishes this member's token to the other members.
     pub async fn publish(&self) -> Result<(), Status> {
         let trust = self.keyring.trust();
         if trust.identity.generation() > 0 {

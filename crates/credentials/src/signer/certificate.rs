@@ -1,8 +1,8 @@
-//! Writes the certificate for a request (RFC 5280, section 4.1), with the request's subject and key
-//! byte for byte.
+//! Encodes the certificate for a request (RFC 5280, section 4.1), copying the request's subject and
+//! key byte for byte.
 //!
-//! `rcgen` keeps one value for each attribute of a name, so it would drop all groups of a user but
-//! one.
+//! `rcgen` keeps only one value per name attribute, so it would drop all but one of a user's
+//! groups.
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
@@ -18,9 +18,9 @@ use yasna::{DERWriter, DERWriterSeq, Tag, construct_der};
 
 use crate::tls::{Authority, serial_at};
 
-/// Certificates are backdated by this time, for clocks that are behind.
+/// How far certificates are backdated, to tolerate clocks that run behind.
 const BACKDATE: Duration = Duration::minutes(5);
-/// The last numbers of the extensions' identifiers, below 2.5.29.
+/// The final components of the extension OIDs under 2.5.29.
 const KEY_USAGE: u64 = 15;
 const ALTERNATIVE_NAMES: u64 = 17;
 const BASIC_CONSTRAINTS: u64 = 19;
@@ -28,10 +28,11 @@ const AUTHORITY_KEY: u64 = 35;
 const EXTENDED_KEY_USAGE: u64 = 37;
 const SERVER_AUTH: &[u64] = &[1, 3, 6, 1, 5, 5, 7, 3, 1];
 const CLIENT_AUTH: &[u64] = &[1, 3, 6, 1, 5, 5, 7, 3, 2];
-/// Every authority has a P-256 key: `Authority::check` refuses others.
+/// Every CA has a P-256 key, because `Authority::check` rejects other types.
 const ECDSA_WITH_SHA256: &[u64] = &[1, 2, 840, 10045, 4, 3, 2];
 
-/// The certificate as PEM. It is never an authority's, and ends with its issuer at the latest.
+/// Issues a PEM-encoded certificate. It is never a CA certificate, and never expires later than its
+/// issuer.
 pub(super) fn issue(
     authority: &Authority,
     request: &X509CertificationRequest<'_>,
@@ -46,6 +47,7 @@ pub(super) fn issue(
     let now = OffsetDateTime::now_utc();
     let asked = &request.certification_request_info;
     let body = sequence(|w| {
+        // X.509 version 3 is encoded as 2.
         w.next()
             .write_tagged(Tag::context(0), |version| version.write_u8(2));
         w.next().write_bigint_bytes(&serial, true);
@@ -72,6 +74,7 @@ pub(super) fn issue(
         w.next().write_der(&identifier(ECDSA_WITH_SHA256));
         w.next().write_bitvec_bytes(&signature, 8 * signature.len());
     });
+    // 48 bytes encode to the 64 characters of a PEM line.
     let lines: Vec<String> = der
         .chunks(48)
         .map(|line| BASE64_STANDARD.encode(line))
@@ -92,12 +95,15 @@ fn write_extensions(
         w.next().write_sequence(|w| {
             w.next()
                 .write_oid(&ObjectIdentifier::from_slice(&[2, 5, 29, number]));
+            // DER omits a field that has its default value, which here is false.
             if is_critical {
                 w.next().write_bool(true);
             }
             w.next().write_bytes(&value);
         });
     };
+    // `digitalSignature` is bit 0 and `keyEncipherment` is bit 2, counted from the most significant
+    // bit. DER requires trailing zero bits to be dropped.
     let bits = u8::from(usages.contains(&"digital signature")) << 7
         | u8::from(usages.contains(&"key encipherment")) << 5;
     if bits != 0 {
@@ -116,6 +122,7 @@ fn write_extensions(
             CLIENT_AUTH
         }),
     );
+    // An empty sequence means `cA = FALSE`.
     add(BASIC_CONSTRAINTS, true, tagged(&[]));
     for extension in issuer.extensions() {
         if let ParsedExtension::SubjectKeyIdentifier(key) = extension.parsed_extension() {
@@ -132,12 +139,12 @@ fn sequence(write: impl FnOnce(&mut DERWriterSeq<'_>)) -> Vec<u8> {
     construct_der(|w| w.write_sequence(write))
 }
 
-/// A sequence of one object identifier.
+/// Encodes a sequence that contains one object identifier.
 fn identifier(numbers: &[u64]) -> Vec<u8> {
     sequence(|w| w.next().write_oid(&ObjectIdentifier::from_slice(numbers)))
 }
 
-/// A sequence of strings with implicit tags.
+/// Encodes a sequence of implicitly tagged strings.
 fn tagged(items: &[(u64, &[u8])]) -> Vec<u8> {
     sequence(|w| {
         for (tag, bytes) in items {
@@ -148,8 +155,9 @@ fn tagged(items: &[(u64, &[u8])]) -> Vec<u8> {
 }
 
 fn write_time(w: DERWriter<'_>, at: OffsetDateTime) {
+    // RFC 5280 does not allow fractional seconds.
     let at = at - Duration::nanoseconds(at.nanosecond().into());
-    // The short form ends with the year 2049.
+    // `UTCTime` cannot represent years after 2049.
     match UTCTime::from_datetime_opt(at) {
         Some(short) => w.write_utctime(&short),
         None => w.write_generalized_time(&GeneralizedTime::from_datetime(at)),

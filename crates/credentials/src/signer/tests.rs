@@ -4,7 +4,7 @@ use rcgen::DnType;
 use super::*;
 use crate::tls;
 
-/// A request for a user in one or two groups.
+/// Builds a request for a user in one or two groups.
 fn request(user: &str, groups: &[&str], hosts: &[&str]) -> rcgen::CertificateSigningRequest {
     let mut params =
         CertificateParams::new(hosts.iter().map(ToString::to_string).collect::<Vec<_>>()).unwrap();

@@ -1,4 +1,4 @@
-//! A backup opens unchanged and with the right key, or not at all.
+//! Tests that a backup opens only if it is unmodified and the key is right.
 
 use super::*;
 
@@ -164,7 +164,7 @@ fn pieces_cannot_be_left_out_exchanged_or_taken_from_another_backup() {
     reads(&[&other[0], a, b, c, d, end]).unwrap_err();
 }
 
-/// A change of these bytes needs a new format number.
+/// Any change to these bytes requires a new format number.
 #[test]
 fn the_format_stays_as_it_is() {
     let protection = Protection::KeyFile("k".into());

@@ -1,6 +1,7 @@
-//! Operations on a whole, unused data directory: key rotation, restore, recovery and deletion.
+//! Operations on a whole data directory that is not in use: key rotation, restore, recovery and
+//! deletion.
 //!
-//! Each of these can be done again where a crash interrupted it.
+//! Each operation can be repeated if a crash interrupts it.
 
 use std::io::ErrorKind::NotFound;
 use std::path::{Path, PathBuf};
@@ -11,20 +12,20 @@ use crate::files::{Files, UNFINISHED, folder_of, machine, make_folders};
 use crate::wal::{LogLock, SNAPSHOTS, lock, lock_at};
 use crate::{Error, ErrorKind, durable};
 
-/// The private keys that a directory has, sealed.
+/// The encrypted private keys in a data directory.
 const PRIVATE_KEYS: [&str; 4] = [MARK, "peer-ca.key", "sa.key", "member.key"];
-/// The name prefix of members' folders.
+/// The name prefix of the members' subdirectories.
 const MEMBER: &str = "member-";
 /// The name prefix of the log and its companion files.
 const LOG_STEM: &str = "raft.";
 
 impl DataDirectory {
-    /// The folders of a cluster's members that have a log: the directory itself, as an empty name,
-    /// where it has one member.
+    /// Lists the member subdirectories that contain a log. For a single-member directory, returns
+    /// one empty name, which stands for the directory itself.
     ///
     /// # Errors
     ///
-    /// When the directory cannot be read.
+    /// Fails if the directory cannot be read.
     pub fn member_folders(&self) -> Result<Vec<String>, Error> {
         let mut names = self
             .files
@@ -41,14 +42,14 @@ impl DataDirectory {
         })
     }
 
-    /// Turns a shared directory into the survivor's own. The survivor's files move up beside its
-    /// new log, except its old log and snapshots. The other members' folders move into `aside`,
-    /// whose path is returned if there were any.
+    /// Turns a shared directory into the survivor's own. The survivor's files, except its old log
+    /// and snapshots, move up next to its new log. The other members' directories move into
+    /// `aside`, whose path is returned if there were any.
     ///
     /// # Errors
     ///
-    /// When the directory cannot be read or written. It can be tried again, and until then no
-    /// cluster starts with it.
+    /// Fails if the directory cannot be read or written. The call can be retried, and no cluster
+    /// starts from the directory until it succeeds.
     pub fn move_up(&self, survivor: &str, aside: &str) -> Result<Option<PathBuf>, Error> {
         let files = &*self.files;
         let renamed = |from: &Path, to: &Path| {
@@ -85,7 +86,8 @@ impl DataDirectory {
             renamed(&from.join(name), &self.path.join(name))?;
         }
         synced(&self.path)?;
-        // With another name it is no member's, and the directory is that of one.
+        // The rename below is the commit point. It removes the last member subdirectory in one
+        // step, which makes this a single-member directory.
         if files.is_there(&rest) {
             files
                 .remove(&rest)
@@ -100,13 +102,14 @@ impl DataDirectory {
     }
 }
 
-/// Makes a new key to a data directory, seals everything with it, and forgets the keys before. The
-/// cluster must not run.
+/// Generates a new key for a data directory, re-encrypts everything with it, and discards the old
+/// keys. The cluster must be stopped.
 ///
 /// # Errors
 ///
-/// When the directory is not a cluster's, is in use, or cannot be read or written. You can try
-/// again: the file keeps the old and new keys until everything is resealed.
+/// Fails if the directory is not a cluster's data directory, is in use, or cannot be read or
+/// written. It is safe to retry, because the key file keeps both the old and the new keys until
+/// everything has been re-encrypted.
 pub fn rotate_keys(directory: &Path) -> Result<(), Error> {
     rotate_keys_on(machine(), directory)
 }
@@ -121,12 +124,14 @@ pub(crate) fn rotate_keys_on(files: Arc<dyn Files>, directory: &Path) -> Result<
         .member_folders()?
         .into_iter()
         .map(|folder| directory.folder(&folder));
+    // Lock every log before touching the keys, so that a running member makes this fail early.
     let members = members
         .map(|member| Ok((lock(&member)?, member)))
         .collect::<Result<Vec<_>, Error>>()?;
     directory.sealer.rotate(&*files)?;
     reseal(&directory, &PRIVATE_KEYS.map(str::to_owned))?;
     for (mut log, member) in members {
+        // `member` was created before the rotation and still holds only the old keys.
         let member = DataDirectory {
             sealer: directory.sealer.clone(),
             ..member
@@ -137,7 +142,7 @@ pub(crate) fn rotate_keys_on(files: Arc<dyn Files>, directory: &Path) -> Result<
     directory.sealer.forget_older(&*files)
 }
 
-/// Seals files anew that are sealed as a whole.
+/// Re-encrypts files that are encrypted as a single unit.
 fn reseal(directory: &DataDirectory, files: &[String]) -> Result<(), Error> {
     for file in files {
         if let Some(plain) = directory.read(file)? {
@@ -150,7 +155,7 @@ fn reseal(directory: &DataDirectory, files: &[String]) -> Result<(), Error> {
     Ok(())
 }
 
-/// The snapshots and checkpoints of a member, as their paths in its folder.
+/// Lists a member's snapshots and checkpoints, relative to its directory.
 fn sealed_files(directory: &DataDirectory) -> Result<Vec<String>, Error> {
     let mut found = Vec::new();
     for (folder, inner) in [(SNAPSHOTS, ""), ("nodes", "/checkpoint")] {
@@ -170,7 +175,7 @@ fn sealed_files(directory: &DataDirectory) -> Result<Vec<String>, Error> {
 ///
 /// # Errors
 ///
-/// When the directory is in use, or cannot be read or written.
+/// Fails if the directory is in use, or cannot be read or written.
 pub fn lock_members(directory: &Path) -> Result<Vec<LogLock>, Error> {
     lock_members_on(&*machine(), directory)
 }
@@ -191,11 +196,12 @@ fn lock_members_on(files: &dyn Files, directory: &Path) -> Result<Vec<LogLock>, 
         .collect()
 }
 
-/// Deletes a cluster's data directory and its keys, and nothing that is no such directory.
+/// Deletes a cluster's data directory and its key file.
 ///
 /// # Errors
 ///
-/// When the directory is not a cluster's, is in use, or cannot be deleted.
+/// Fails without deleting anything if the directory is not a cluster's data directory or is in use.
+/// Also fails if a file cannot be deleted.
 pub fn delete_data(directory: &Path) -> Result<(), Error> {
     delete_data_on(&*machine(), directory)
 }
@@ -211,8 +217,8 @@ pub(crate) fn delete_data_on(files: &dyn Files, directory: &Path) -> Result<(), 
     remove_all(files, directory, lock_members_on(files, directory)?)
 }
 
-/// Removes a directory and the file of its keys. The cluster's mark and the pointer to the keys go
-/// last, so an interrupted removal can be repeated.
+/// Removes a directory and its key file. The marker file and the pointer to the key file are
+/// removed last, so an interrupted removal can be repeated.
 fn remove_all(files: &dyn Files, directory: &Path, locks: Vec<LogLock>) -> Result<(), Error> {
     let removed = |path: &Path| match files.remove(path) {
         Err(error) if error.kind() != NotFound => Err(Error::file("delete", path, error)),
@@ -239,18 +245,17 @@ fn remove_all(files: &dyn Files, directory: &Path, locks: Vec<LogLock>) -> Resul
     }
     removed(&directory.join(POINTER))?;
     synced(directory)?;
-    // On Windows a removed file may stay in its folder while it is open.
+    // On Windows, a removed file may stay in its directory while it is open.
     drop(locks);
     removed(directory)
 }
 
-/// Makes a data directory that appears with everything that `build` writes into it, or not at all.
-/// It gets a key of its own, in `key_directory` or beside the data.
+/// Creates a data directory atomically, with everything that `build` writes into it. The directory
+/// gets its own key, in `key_directory` or next to the data.
 ///
 /// # Errors
 ///
-/// When the directory is there already and not empty, when it cannot be written, and when `build`
-/// fails.
+/// Fails if the directory exists and is not empty, if it cannot be written, or if `build` fails.
 pub fn create_whole<E: From<Error>>(
     directory: &Path,
     key_directory: Option<&Path>,
@@ -266,6 +271,7 @@ pub(crate) fn create_whole_on<E: From<Error>>(
     build: impl FnOnce(&DataDirectory) -> Result<(), E>,
 ) -> Result<(), E> {
     check_vacant_on(&**files, directory)?;
+    // Build under a temporary name, so that the directory appears with a single rename.
     let mut name = directory.as_os_str().to_owned();
     name.push(".");
     name.push(UNFINISHED);
@@ -288,11 +294,11 @@ pub(crate) fn create_whole_on<E: From<Error>>(
     created
 }
 
-/// Whether a cluster can be restored into a directory: it is not there yet, or empty.
+/// Checks that a cluster can be restored into a directory, which must be missing or empty.
 ///
 /// # Errors
 ///
-/// When the directory is not empty.
+/// Fails if the directory is not empty.
 pub fn check_vacant(directory: &Path) -> Result<(), Error> {
     check_vacant_on(&*machine(), directory)
 }
@@ -308,7 +314,8 @@ fn check_vacant_on(files: &dyn Files, directory: &Path) -> Result<(), Error> {
     Ok(())
 }
 
-/// Deletes the leftovers of an interrupted restore: the name is used for nothing else.
+/// Deletes the leftovers of an interrupted restore. This is safe because nothing else uses the
+/// name.
 fn discard(files: &dyn Files, unfinished: &Path) {
     if files.is_there(unfinished)
         && let Err(error) = remove_all(files, unfinished, Vec::new())

@@ -1,4 +1,4 @@
-//! The bytes of a file on a disk that fails: in the page cache, on the disk, and in between.
+//! A model of one file's contents on a faulty disk: in the page cache, in flight, and on the disk.
 
 use std::collections::BTreeMap;
 
@@ -8,21 +8,20 @@ pub(super) const SECTOR: usize = 512;
 type Sector = [u8; SECTOR];
 const ZEROS: Sector = [0; SECTOR];
 
-/// A file's bytes.
 #[derive(Debug, Default)]
 pub(super) struct Bytes {
-    /// The bytes that programs read: the kernel's memory.
+    /// The page cache, which is what reads return.
     pub(super) now: Vec<u8>,
     disk: BTreeMap<usize, Sector>,
     disk_length: usize,
     /// Every version of each sector written since the last sync, the newest last.
     on_the_way: BTreeMap<usize, Vec<Sector>>,
-    /// The lengths since then.
+    /// Every length that the file has had since the last sync.
     lengths: Vec<usize>,
 }
 
 impl Bytes {
-    /// A file that is on the disk.
+    /// Creates a file whose contents are already on the disk.
     pub(super) fn durable(bytes: &[u8]) -> Self {
         let mut new = Self::default();
         new.write(0, bytes);
@@ -50,7 +49,7 @@ impl Bytes {
 
     fn touch(&mut self, from: usize, to: usize) {
         for index in from / SECTOR..to.div_ceil(SECTOR).max(from / SECTOR) {
-            // Most writes put zeros over zeros.
+            // Skip unchanged sectors. Most writes put zeros over zeros.
             let whole = self.now.get(index * SECTOR..(index + 1) * SECTOR);
             if !self.on_the_way.contains_key(&index)
                 && whole == Some(self.disk.get(&index).unwrap_or(&ZEROS))
@@ -64,7 +63,7 @@ impl Bytes {
         }
     }
 
-    /// All of it is on the disk.
+    /// Persists all pending writes.
     pub(super) fn sync(&mut self) {
         for (index, _) in std::mem::take(&mut self.on_the_way) {
             self.disk.insert(index, sector_of(&self.now, index));
@@ -74,7 +73,8 @@ impl Bytes {
             .unwrap_or(self.disk_length);
     }
 
-    /// A sync that fails: some of it got there, and the kernel takes the rest for written, too.
+    /// Simulates a failed sync. Only some sectors reach the disk, but the kernel marks all of them
+    /// clean.
     pub(super) fn fail_sync(&mut self, rng: &mut Rng) {
         for (index, _) in std::mem::take(&mut self.on_the_way) {
             if rng.below(2) == 0 {
@@ -98,8 +98,8 @@ impl Bytes {
         }
     }
 
-    /// Cuts the power. Each unsynced sector keeps any of its versions, or tears between two
-    /// consecutive ones. `kept` of 10 keep their newest state.
+    /// Simulates a power failure. Each unsynced sector keeps any of its versions, or tears between
+    /// two consecutive ones. `kept` is the chance, in tenths, of keeping the newest version.
     pub(super) fn lose(&mut self, rng: &mut Rng, kept: u64) {
         for (index, mut states) in std::mem::take(&mut self.on_the_way) {
             states.insert(0, self.disk.get(&index).copied().unwrap_or([0; SECTOR]));
@@ -130,7 +130,7 @@ impl Bytes {
     }
 }
 
-/// A sector of a file; zeros behind its end.
+/// Returns one sector of a file, padded with zeros past the end.
 fn sector_of(bytes: &[u8], index: usize) -> Sector {
     let mut sector = [0; SECTOR];
     let from = bytes.len().min(index * SECTOR);

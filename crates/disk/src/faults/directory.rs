@@ -1,5 +1,5 @@
-//! A data directory whose first start, restoring, new keys, survivor or end the power cuts short at
-//! any operation.
+//! Cuts the power at every operation of a data directory's first start, restore, key rotation,
+//! recovery and deletion.
 
 use std::path::{Path, PathBuf};
 
@@ -54,14 +54,14 @@ fn a_replaced_file_is_the_old_one_or_the_new_one_and_the_new_one_once_the_call_h
     }
 }
 
-/// The texts that a cluster is born with: a public certificate, and its key.
+/// The certificates and private keys that a new cluster generates.
 const PAIRS: [(&str, &str); 2] = [("peer-ca.crt", "peer-ca.key"), ("ca.crt", MARK)];
 
 fn directory(disk: &Forgetful) -> Result<DataDirectory, Error> {
     DataDirectory::open_on(disk.files(), Path::new(HOME), Some(Path::new(KEYS)))
 }
 
-/// Cuts the power at each operation of `work` in turn, and then repeats the work on the remains.
+/// Interrupts `work` at each of its operations in turn, and calls `after` on what is left.
 fn at_every_operation(
     prepared: impl Fn(&Forgetful),
     work: impl Fn(&Forgetful) -> Result<(), Error>,
@@ -89,8 +89,8 @@ fn at_every_operation(
     }
 }
 
-/// A start as the driver makes it: a new directory gets a log, certificates and keys, and `MARK` as
-/// the last.
+/// Starts up as the driver does. A new directory gets a log, certificates and keys, and `MARK` is
+/// written last.
 fn start(disk: &Forgetful) -> Result<Vec<String>, Error> {
     let directory = directory(disk)?;
     prepare(&directory, ID, directory.life())?;
@@ -215,7 +215,7 @@ fn a_directory_that_is_restored_appears_whole_or_not_at_all() {
     );
 }
 
-/// Lets a log begin behind a state.
+/// Starts a new log that follows a snapshot.
 fn begin(
     directory: &DataDirectory,
     log: &mut crate::LogFile,

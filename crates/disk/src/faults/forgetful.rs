@@ -1,5 +1,5 @@
-//! A file system with the losses of a real one: unsynced bytes and names, and the remains of a
-//! failed sync.
+//! An in-memory file system that loses data as a real one does: unsynced bytes, unsynced directory
+//! entries, and the pages of a failed sync.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -13,29 +13,29 @@ use super::bytes::Bytes;
 use super::names::Names;
 use crate::files::{Access, File, Files, Lock};
 
-/// A fault that strikes an operation.
+/// A fault that can be injected into an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fault {
-    /// The process ends in the middle of it.
+    /// The process dies in the middle of the operation.
     End,
-    /// The next sync fails, and no other.
+    /// Only the next sync fails.
     Sync,
-    /// The disk is full from here on: any write may find no room, because not every file system
+    /// The disk is full from now on. Even an overwrite may fail, because not every file system
     /// writes in place.
     Full,
-    /// The disk is full from here on, and existing bytes can be written over.
+    /// The disk is full from now on, but existing bytes can be overwritten.
     NoRoom,
-    /// The disk can only be read from here on: its file system has met an error.
+    /// The file system has hit an error and is read-only from now on.
     ReadOnly,
 }
 
-/// The disk. Clones are the same one.
+/// The simulated disk. Clones share their state.
 #[derive(Clone)]
 pub(crate) struct Forgetful(Arc<Mutex<State>>);
 
 struct State {
     rng: Rng,
-    /// Files, and folders as `None`, by their number. The first is the root.
+    /// The inodes, indexed by number. `None` is a directory, and the first one is the root.
     nodes: Vec<Option<Bytes>>,
     names: Names,
     locks: BTreeSet<PathBuf>,
@@ -44,7 +44,7 @@ struct State {
     operations: u64,
     fault: Option<(u64, Fault)>,
     condition: Option<Fault>,
-    /// How much room a full disk still has.
+    /// The number of bytes that a full disk still accepts.
     room: u64,
 }
 
@@ -84,7 +84,7 @@ impl Forgetful {
         self.lock_state().condition = None;
     }
 
-    /// How many operations have changed the disk.
+    /// Returns the number of operations that have changed the disk.
     pub(super) fn operations(&self) -> u64 {
         self.lock_state().operations
     }
@@ -94,7 +94,7 @@ impl Forgetful {
         self.lock_state().condition
     }
 
-    /// The process ends, and another begins. The kernel still has the first one's writes.
+    /// Simulates a process restart. The page cache keeps the old process's unsynced writes.
     pub(crate) fn begin_process(&self) {
         let state = &mut *self.lock_state();
         for file in state.nodes.iter_mut().flatten() {
@@ -103,7 +103,7 @@ impl Forgetful {
         state.begin();
     }
 
-    /// The power goes and comes back; a process begins.
+    /// Simulates a power failure followed by a restart.
     pub(crate) fn cut_power(&self) {
         let state = &mut *self.lock_state();
         let kept = [0, 1, 5, 9, 10][state.rng.below(5) as usize];
@@ -114,7 +114,7 @@ impl Forgetful {
         state.begin();
     }
 
-    /// A file's bytes, as programs read them.
+    /// Returns a file's contents as a read would see them.
     pub(crate) fn bytes(&self, path: &Path) -> Vec<u8> {
         let state = self.lock_state();
         let node = state.find(path).expect("the file is there");
@@ -125,7 +125,7 @@ impl Forgetful {
             .clone()
     }
 
-    /// Has a file hold this, durable.
+    /// Durably replaces a file's contents, bypassing any faults.
     pub(crate) fn put(&self, path: &Path, bytes: &[u8]) {
         let mut state = self.lock_state();
         let node = state.find(path).expect("the file is there");
@@ -145,6 +145,7 @@ impl State {
         self.locks.clear();
         self.fault = None;
         self.condition = None;
+        // All handles died with the process, so the contents of unlinked files can be freed.
         let named = self.names.nodes();
         for (_, file) in self
             .nodes
@@ -156,8 +157,8 @@ impl State {
         }
     }
 
-    /// Whether an operation that changes the disk can go on; `Ok(true)` when the process ends in
-    /// the middle of it.
+    /// Counts an operation that changes the disk, and triggers a fault that is due. Returns
+    /// `Ok(true)` if the process dies in the middle of the operation.
     fn enter(&mut self) -> io::Result<bool> {
         if self.condition == Some(Fault::End) {
             return Err(io::Error::other("the process has ended"));
@@ -177,7 +178,7 @@ impl State {
         }
     }
 
-    /// As [`Self::enter`], for an atomic operation: the process may end before or after it.
+    /// Like [`Self::enter`], but for an atomic operation. The process may die before or after it.
     fn enter_whole(&mut self) -> io::Result<()> {
         if self.enter()? && self.rng.below(2) == 0 {
             Err(io::Error::other("the process has ended"))
@@ -186,7 +187,7 @@ impl State {
         }
     }
 
-    /// Whether there is no room for something new.
+    /// Returns whether an attempt to allocate space fails.
     fn is_full(&mut self) -> bool {
         self.condition == Some(Fault::NoRoom)
             || self.condition == Some(Fault::Full) && self.rng.below(4) > 0
@@ -200,7 +201,7 @@ impl State {
             })
     }
 
-    /// The folder that a path is in, and its name there.
+    /// Returns the inode of the parent directory and the file name.
     fn place(&self, path: &Path) -> io::Result<(usize, String)> {
         let name = path
             .file_name()
@@ -320,7 +321,7 @@ impl Files for Forgetful {
         let folder = state.find(folder).ok_or(ErrorKind::NotFound)?;
         state.enter_whole()?;
         if state.condition == Some(Fault::Sync) {
-            // A file system that cannot write its journal takes no change any more.
+            // A file system that cannot write its journal becomes read-only.
             state.condition = Some(Fault::ReadOnly);
             return Err(io::Error::from_raw_os_error(5));
         }
@@ -439,7 +440,7 @@ impl File for Open {
         self.with(|state, node| {
             state.enter_whole()?;
             let fails = match state.condition {
-                // Room is looked for when the bytes are written, which may be now.
+                // With delayed allocation, a full disk may only be noticed during the sync.
                 Some(Fault::Full) if state.rng.below(2) == 0 => Some(ErrorKind::StorageFull.into()),
                 Some(Fault::Sync) => {
                     state.condition = None;
@@ -459,7 +460,7 @@ impl File for Open {
     }
 }
 
-/// A file that the process has to itself.
+/// An exclusive file lock.
 #[derive(Debug)]
 struct Taken {
     disk: Forgetful,

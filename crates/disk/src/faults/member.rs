@@ -1,5 +1,5 @@
-//! A member that makes every kind of write that Raft may ask for, and remembers the acknowledged
-//! ones.
+//! A simulated member that issues every kind of write that Raft may request, and tracks which
+//! writes were acknowledged.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -21,24 +21,24 @@ pub(crate) const ID: MemberId = MemberId(1);
 pub(crate) const HOME: &str = "/home/data";
 pub(crate) const KEYS: &str = "/home/keys";
 
-/// The member. It lives as long as nothing goes wrong, and then begins again from the disk.
+/// The simulated member. It runs until something fails, and then restarts from the disk.
 pub(super) struct Member {
     rng: Rng,
-    /// How many share the directory.
+    /// The number of members that share the directory.
     members: u64,
     /// The state acknowledged as durable.
     durable: Restored,
     /// The state after all requested writes.
     asked: Restored,
     batches: u64,
-    /// States that were saved, by their index.
+    /// The saved snapshots, by index.
     states: BTreeMap<u64, Vec<u8>>,
-    /// The newest of them that the log does not name yet.
+    /// The newest saved snapshot that the log does not reference yet.
     saved: Option<SnapshotMark>,
 }
 
 impl Member {
-    /// A member whose directory is there.
+    /// Creates a member and its data directory.
     pub(super) fn new(disk: &Forgetful, seed: u64) -> Self {
         let directory =
             DataDirectory::open_on(disk.files(), Path::new(HOME), Some(Path::new(KEYS))).unwrap();
@@ -56,8 +56,8 @@ impl Member {
         }
     }
 
-    /// Starts, and ends after `rounds` acknowledgements. An error is the message for the machine's
-    /// owner.
+    /// Starts the member and stops it after `rounds` acknowledgments. An error holds the message
+    /// that the operator would see.
     pub(super) fn live(&mut self, disk: &Forgetful, rounds: u64) -> Result<(), String> {
         let whole = DataDirectory::open_on(disk.files(), Path::new(HOME), Some(Path::new(KEYS)))
             .map_err(line)?;
@@ -103,8 +103,8 @@ impl Member {
         failed.into_inner().map_or(Ok(()), Err)
     }
 
-    /// Starts from the disk, which must have every acknowledged write, and each unacknowledged one
-    /// whole or not at all.
+    /// Checks the state found on disk and adopts it. Every acknowledged write must be present, and
+    /// the unacknowledged commit must be either complete or absent.
     fn begin(&mut self, found: Option<Found>) {
         let (state, raft) = found.map_or((None, Restored::default()), |found| {
             (found.state, found.raft)
@@ -130,11 +130,11 @@ impl Member {
             mono: Instant::ZERO,
             wall: Timestamp::EPOCH,
         };
-        // It panics on a log that it cannot begin with.
+        // The constructor panics if the log is not valid to start from.
         let _ = coracle_raft::Member::new(now, Config::single(ID), Some(raft), self.rng.fork());
     }
 
-    /// Hands over some batches, which are committed together, and perhaps saves a state meanwhile.
+    /// Queues a few batches that are committed together, and sometimes also saves a snapshot.
     fn ask(&mut self, directory: &DataDirectory, batches: &Sender<(PersistId, WalBatch)>) {
         for _ in 0..=self.rng.below(3) {
             let batch = self.draw(directory);
@@ -207,7 +207,7 @@ impl Member {
         }
     }
 
-    /// The state of another member comes, far ahead.
+    /// Simulates receiving a snapshot that is ahead of the whole log.
     fn install(&mut self, directory: &DataDirectory) -> Option<WalBatch> {
         let term = self.asked.hard_state.term.max(1);
         let mark = SnapshotMark {
@@ -281,7 +281,7 @@ impl Member {
     }
 }
 
-/// The state that a member must not lose. Its commit index may lag behind its snapshot.
+/// Normalizes a state for comparison, because the stored commit index may lag behind the snapshot.
 fn comparable(raft: &Restored) -> Restored {
     let mut raft = raft.clone();
     raft.hard_state.commit = raft.hard_state.commit.max(raft.snapshot.mark.index);
@@ -295,7 +295,7 @@ fn pointer(mark: SnapshotMark) -> SnapshotPointer {
     }
 }
 
-/// An error as the terminal shows it.
+/// Formats an error as the CLI prints it.
 pub(super) fn line(error: crate::Error) -> String {
     let cause = std::error::Error::source(&error).map(|cause| format!(": {cause}"));
     format!("{error}{}", cause.unwrap_or_default())

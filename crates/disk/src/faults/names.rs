@@ -1,20 +1,20 @@
-//! The names on a disk that fails: those that programs see, and those that are there when the power
-//! comes back.
+//! A model of directory entries on a faulty disk: the ones that are visible now, and the ones that
+//! survive a power failure.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_base::Rng;
 
-/// A name in a folder, which is known by its number.
+/// A directory entry, identified by the directory's inode and the file name.
 type Name = (usize, String);
 
-/// The names and their files.
+/// Maps directory entries to inodes.
 #[derive(Debug, Default)]
 pub(super) struct Names {
     now: BTreeMap<Name, usize>,
     disk: BTreeMap<Name, usize>,
-    /// Changes that are not durable yet, oldest first. Each is whole or not at all, as a journal
-    /// has it.
+    /// Changes that are not durable yet, oldest first. Each is atomic, as in a journaling file
+    /// system.
     changes: Vec<Vec<(Name, Option<usize>)>>,
 }
 
@@ -30,7 +30,7 @@ impl Names {
             .collect()
     }
 
-    /// The files that have a name, or may regain one.
+    /// Returns the inodes that have a name, or may regain one after a power failure.
     pub(super) fn nodes(&self) -> BTreeSet<usize> {
         let changed = self.changes.iter().flatten().filter_map(|(_, node)| *node);
         self.now
@@ -46,10 +46,11 @@ impl Names {
         self.changes.push(change);
     }
 
-    /// Makes a folder's changes durable, with the changes that they depend on.
+    /// Persists the changes to a directory, along with the changes that they depend on.
     pub(super) fn sync(&mut self, folder: usize) {
         let mut needed = BTreeSet::new();
         let mut kept: Vec<_> = Vec::new();
+        // Go from newest to oldest, because a change can only depend on earlier ones.
         for change in std::mem::take(&mut self.changes).into_iter().rev() {
             let names = || change.iter().map(|(name, _)| name);
             if names().any(|name| name.0 == folder || needed.contains(name)) {
@@ -68,8 +69,8 @@ impl Names {
         }
     }
 
-    /// The power goes: any change may be lost, and with it those that rely on it. `kept` of 10 are
-    /// not.
+    /// Simulates a power failure. Each pending change survives with a chance of `kept` in 10,
+    /// unless it depends on a change that was lost.
     pub(super) fn lose(&mut self, rng: &mut Rng, kept: u64) {
         let mut lost = BTreeSet::new();
         for change in std::mem::take(&mut self.changes) {

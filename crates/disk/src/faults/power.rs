@@ -1,12 +1,12 @@
-//! A member whose process is killed, whose power goes, and whose disk is full, read-only or cannot
-//! sync, at any moment.
+//! Tests a member under faults at arbitrary moments: a killed process, a power failure, a full or
+//! read-only disk, and a failed sync.
 
 use coracle_base::Rng;
 
 use super::member::Member;
 use super::{Fault, Forgetful, seeds};
 
-/// How often a member of one seed begins again.
+/// The number of faults injected per seed.
 const LIVES: u64 = 8;
 
 #[test]
@@ -44,7 +44,7 @@ fn whatever_goes_wrong_a_member_starts_again_with_all_that_was_acknowledged() {
     }
 }
 
-/// The error messages when this fault strikes each operation of a member's life in turn.
+/// Injects `fault` at many points of a member's run, and collects the error messages.
 fn lines(fault: Fault) -> Vec<String> {
     let mut lines = Vec::new();
     for operation in (1..100).step_by(3) {
@@ -64,7 +64,7 @@ fn an_owner_whose_disk_is_full_read_only_or_failing_reads_what_to_do() {
     let full = "make room on that disk, then start again";
     let read_only = "make that disk writable, then start again";
     let failing = "that disk may be failing: look into the system's log (dmesg), then start again";
-    // A file system whose journal cannot be written is read-only from then on.
+    // A file system that cannot write its journal becomes read-only.
     for (fault, advice) in [
         (Fault::Full, [full, full]),
         (Fault::ReadOnly, [read_only; 2]),

@@ -1,13 +1,13 @@
-//! The log's file: records one after the other, each durable before the next is begun. Compaction
-//! copies the needed records into a new file.
+//! The log file: a sequence of records, each of which is durable before the next is written.
+//! Compaction copies the records that are still needed into a new file.
 //!
-//! Each record is sealed for its number, so that none can be changed, moved or stand in for
-//! another. Behind the last one there are zeros, written ahead: a write that does not make the file
-//! longer is durable sooner. A crash can leave the last record unfinished, which was never called
-//! durable and is passed over. This module does not interpret the entries.
+//! Each record is encrypted together with its sequence number, so it cannot be modified, moved or
+//! substituted. Zeros are written ahead of the last record, because a write that does not extend
+//! the file syncs faster. A crash can leave the last record incomplete. Such a record was never
+//! reported as durable, and is skipped. This module does not interpret the entries.
 //!
-//! The file also holds a reserve: allocated space after the last record, which no other writer of
-//! the disk can take.
+//! The file also holds a reserve: space allocated after the last record, which other users of the
+//! disk cannot take.
 
 use std::collections::VecDeque;
 use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
@@ -24,39 +24,39 @@ use crate::seal::Sealer;
 
 /// The first bytes of the file, before its format number.
 const MAGIC: [u8; 7] = *b"coracle";
-/// The layout of the file, with its records: a [`Head`], then lists of [`WalBatch`]. Any other is
-/// refused. None of the earlier ones was released.
+/// The format version of the file, whose records are a [`Head`] followed by lists of [`WalBatch`].
+/// Other versions are rejected, because no earlier one was released.
 pub(super) const FORMAT: u8 = 7;
-/// How far ahead zeros are written, in bytes. Every write meanwhile waits for them, and all members
-/// of a group get there with the same entry. A quarter of a MiB takes about a millisecond, and more
-/// at once is not cheaper.
+/// The number of zero bytes written ahead at a time. All writes wait for them, and every member of
+/// a group reaches that point at the same entry. A quarter of a MiB takes about a millisecond, and
+/// larger steps are no cheaper.
 const AHEAD: u64 = 256 << 10;
-/// The allocated bytes that the log keeps after its last record. They hold the two entries that may
-/// be in flight when the disk fills, and about a thousand deletions of pods.
+/// The number of bytes kept allocated after the last record. This is enough for the two entries
+/// that may be in flight when the disk fills up, and for about a thousand pod deletions.
 #[cfg(not(test))]
 const RESERVE: u64 = 8 << 20;
-/// The tests' disk is in memory, and copies whole files.
+/// Smaller in tests, whose simulated disk is in memory and copies whole files.
 #[cfg(test)]
 const RESERVE: u64 = 64 << 10;
 
 /// A log's owner and state before its first batch.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Head {
-    /// The log's member.
+    /// The member that owns the log.
     pub(super) member: Option<MemberId>,
-    /// The hard state; `None` before the member's first start.
+    /// `None` before the member's first start.
     pub(super) hard_state: Option<HardState>,
     /// The snapshot that the state is loaded from.
     pub(super) snapshot: SnapshotPointer,
-    /// The entry before the first.
+    /// The entry that precedes the log's first entry.
     pub(super) base: SnapshotMark,
 }
 
 /// Why batches were not written.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CommitError {
-    /// The disk is full, and the reserve is too small for them. The log is unchanged, so the caller
-    /// may try again.
+    /// The disk is full, and the batches do not fit in the reserve. The log is unchanged, so the
+    /// caller may retry.
     #[error("the disk is full")]
     Full,
     /// The disk has failed. Nothing more may be written.
@@ -69,10 +69,10 @@ pub(crate) enum CommitError {
 pub(super) enum ReadError {
     #[error(transparent)]
     Io(#[from] io::Error),
-    /// The log is damaged. The text gives the defect and its place.
+    /// The log is damaged. The message says how and where.
     #[error("{0}")]
     Damaged(String),
-    /// The file ends at this byte, where no crash can have ended it.
+    /// The file ends at an offset that no crash can explain.
     #[error("it was truncated to {0} bytes, so it may lack acknowledged writes")]
     Truncated(u64),
     /// The log has another format.
@@ -90,9 +90,9 @@ pub(super) struct Contents {
 /// The contents to copy into the next file.
 enum Kept<'a> {
     Nothing,
-    /// The records that have a position, as they are.
+    /// The records listed in `positions`, copied verbatim.
     Records,
-    /// A batch with everything.
+    /// A single batch that holds all entries.
     Batch(&'a WalBatch),
 }
 
@@ -101,11 +101,11 @@ enum Kept<'a> {
 struct Position {
     number: u64,
     offset: u64,
-    /// The highest index of its entries; zero without any.
+    /// The highest entry index in the record, or zero if it has no entries.
     last: u64,
 }
 
-/// The lock of a member's log. No other start, recovery or deletion can use the member's folder
+/// The lock on a member's log. No other start, recovery or deletion can use the member's directory
 /// until the last clone is dropped.
 #[derive(Clone, Debug)]
 pub struct LogLock {
@@ -113,7 +113,7 @@ pub struct LogLock {
 }
 
 impl LogLock {
-    /// Locks the log at `path`, in a folder that exists. `None` when the log is in use.
+    /// Locks the log at `path`, whose directory must exist. Returns `None` if the log is in use.
     pub(super) fn take(files: &dyn Files, path: &Path) -> io::Result<Option<Self>> {
         Ok(files.lock(&path.with_extension("lock"))?.map(|file| Self {
             _file: Arc::new(file),
@@ -126,15 +126,15 @@ impl LogLock {
 pub struct LogFile {
     files: Arc<dyn Files>,
     path: PathBuf,
-    /// Held for as long as this lives; the log itself is replaced when it is written anew.
+    /// The lock is on a separate file, because compaction replaces the log file itself.
     lock: LogLock,
     out: Option<Box<dyn File>>,
     head: Head,
     positions: VecDeque<Position>,
-    /// The last record that was read, as it stands in the file, and where: nothing says yet that it
-    /// is durable.
+    /// The offset and framed bytes of the last record read, which is not yet known to be durable.
     unsynced: Option<(u64, Vec<u8>)>,
-    /// The number of the next record, where it goes, and how far zeros reach.
+    /// The sequence number of the next record. It will be written at `end`, and the zeros reach up
+    /// to `ahead`.
     next: u64,
     end: u64,
     ahead: u64,
@@ -142,22 +142,22 @@ pub struct LogFile {
     length: u64,
     /// How many bytes of a torn record follow `end`, until the log is made durable.
     torn: u64,
-    /// The terms of entries by their first index, for naming the base of a compacted log.
+    /// The first index of each term and the term itself, used to find the base of a compacted log.
     terms: VecDeque<(u64, u64)>,
 }
 
-/// A file that has taken the place of the log's: its bytes are durable, its name is not yet.
+/// A file that has replaced the log. Its contents are durable, but the rename is not yet.
 struct New {
     file: Box<dyn File>,
-    /// The number of its head's record.
+    /// The sequence number of the head record.
     number: u64,
-    /// Where its records begin, and where they end.
+    /// The offset of the first record after the head.
     begin: u64,
     end: u64,
 }
 
 impl LogFile {
-    /// The locked file at `path`, which need not exist.
+    /// Wraps the locked file at `path`, which need not exist.
     pub(super) fn new(files: &Arc<dyn Files>, path: &Path, lock: LogLock) -> Self {
         Self {
             files: Arc::clone(files),
@@ -176,12 +176,12 @@ impl LogFile {
         }
     }
 
-    /// The file's lock, for work in the member's folder that outlasts the log.
+    /// Returns the lock, for work in the member's directory that outlives the log.
     pub fn lock(&self) -> LogLock {
         self.lock.clone()
     }
 
-    /// Everything in it; `None` when it is not there. Later writes follow these contents.
+    /// Reads the whole log, or returns `None` if it does not exist. Later writes append to it.
     pub(super) fn read(&mut self, sealer: &Sealer) -> Result<Option<Contents>, ReadError> {
         let file = match self.files.open(&self.path, Access::Read) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -218,8 +218,8 @@ impl LogFile {
                 has_state |= batch.hard_state.is_some();
                 let begins = batch.entries.first().map(|entry| entry.index);
                 if !batch.restart && begins.is_some_and(|first| first <= log.base.index) {
-                    // The record was kept for its later entries. The entries that it replaced must
-                    // go, even if it adds only compacted ones.
+                    // The record was kept for its later entries. The entries that it overwrote must
+                    // be dropped, even if all of its own have been compacted.
                     log.entries.clear();
                     batch.entries.retain(|entry| entry.index > log.base.index);
                 }
@@ -243,11 +243,12 @@ impl LogFile {
         Ok(Some(Contents { head, log }))
     }
 
-    /// Makes the read contents durable, because the member will tell its peers that it has them.
+    /// Makes everything that was read durable, because the member will tell its peers that it has
+    /// those entries.
     ///
-    /// The process before may have been killed between a write and its sync, or a sync of it may
-    /// have failed. Then the kernel has the last record in its memory, and believes that it is on
-    /// the disk. A sync writes it only after a rewrite.
+    /// The previous process may have been killed between a write and its sync, or the sync may have
+    /// failed. After a failed sync, the kernel still caches the last record but considers it clean.
+    /// The record must therefore be rewritten before a sync persists it.
     pub(super) fn make_durable(&mut self) -> io::Result<()> {
         let mut file = self.files.open(&self.path, Access::Change)?;
         // A failed sync may have lost the length, too. A shorter file would give the reserve away.
@@ -265,7 +266,7 @@ impl LogFile {
         file.seek(SeekFrom::Start(self.end))?;
         file.write_all(&torn)?;
         file.sync()?;
-        // A copied file may have holes in the place of its reserve.
+        // A copied file may be sparse where its reserve should be.
         match file.allocate(self.end, RESERVE) {
             Err(error) if !is_full(&error) => return Err(error),
             _ => self.length = file.length()?,
@@ -273,14 +274,14 @@ impl LogFile {
         self.ahead = self.end;
         self.torn = 0;
         self.out = Some(file);
-        // The file may have got its name just before that process was killed.
+        // The previous process may have been killed right after renaming the file.
         self.files.sync_folder(folder_of(&self.path))?;
         self.unsynced = None;
         Ok(())
     }
 
-    /// Restores the reserve as far as the disk allows, and returns how much of it is there, from 1
-    /// to 100 percent.
+    /// Refills the reserve as far as the disk allows, and returns how full it is, from 1 to 100
+    /// percent.
     pub(super) fn replenish(&mut self) -> io::Result<u8> {
         if self.end == 0 {
             // The first commit creates the file with its reserve.
@@ -290,11 +291,12 @@ impl LogFile {
             self.make_durable()?;
         }
         self.grow(self.end + RESERVE)?;
+        // Never return 0, which is reserved for a batch that is waiting for space.
         Ok(((self.length - self.end).min(RESERVE) * 100 / RESERVE).max(1) as u8)
     }
 
-    /// Allocates the file up to an offset, or until the disk is full. It takes small steps, to use
-    /// the last free space too.
+    /// Allocates the file up to an offset, or until the disk is full. Small steps let it use the
+    /// last of the free space.
     fn grow(&mut self, until: u64) -> io::Result<()> {
         while self.length < until {
             let from = self.length;
@@ -310,7 +312,7 @@ impl LogFile {
         Ok(())
     }
 
-    /// Writes batches, in order and at once. They are durable when it returns.
+    /// Writes the batches as a single record. They are durable when the call returns.
     pub(crate) fn commit(
         &mut self,
         sealer: &Sealer,
@@ -325,7 +327,7 @@ impl LogFile {
         let offset = self.end;
         let end = offset + frame.len() as u64;
         self.grow(end + RESERVE)?;
-        // The sector after the last record tells a complete log from a truncated one.
+        // A spare sector after the last record distinguishes a complete log from a truncated one.
         let needed = end + SECTOR as u64;
         if needed > self.length {
             return Err(CommitError::Full);
@@ -346,7 +348,7 @@ impl LogFile {
         Ok(())
     }
 
-    /// The index of the snapshot that the log names.
+    /// Returns the index of the snapshot that the log references.
     pub(super) fn snapshot(&self) -> u64 {
         self.head.snapshot.mark.index
     }
@@ -360,7 +362,7 @@ impl LogFile {
         self.go_on(new)
     }
 
-    /// Seals everything with the newest key.
+    /// Rewrites the log, encrypted with the newest key.
     pub(super) fn reseal(&mut self, sealer: &Sealer, contents: Contents) -> io::Result<()> {
         let Contents { head, log } = contents;
         self.positions.clear();
@@ -375,7 +377,8 @@ impl LogFile {
         self.go_on(new)
     }
 
-    /// Records written batches, for the head of the next file.
+    /// Updates the head, terms and positions for a written record. Compaction builds the next file
+    /// from them.
     fn note(&mut self, offset: u64, batches: &[WalBatch]) {
         let mut last = 0;
         for batch in batches {
@@ -389,6 +392,7 @@ impl LogFile {
                     last = 0;
                 }
             }
+            // A batch overwrites the log from its first index onward, including the terms there.
             if let Some(first) = batch.entries.first() {
                 while self.terms.len() > 1
                     && self
@@ -429,9 +433,10 @@ impl LogFile {
         self.next += 1;
     }
 
-    /// Writes the file anew from the first record on that is still needed.
+    /// Compacts the log by rewriting the file from the first record that is still needed.
     ///
-    /// If a full disk prevents the rewrite, the existing log continues. Its contents are durable.
+    /// If the rewrite fails, for example on a full disk, the existing file stays in use. Its
+    /// contents are already durable.
     fn leave_behind(&mut self, sealer: &Sealer) -> io::Result<()> {
         let base = self.head.base.index;
         while self
@@ -458,16 +463,16 @@ impl LogFile {
         self.go_on(new)
     }
 
-    /// Puts a new file with the head and the kept contents in the place of the log. On an error the
-    /// log is as it was.
+    /// Replaces the log with a new file that holds the head and the kept contents. On error, the
+    /// log is unchanged.
     fn replace(&mut self, sealer: &Sealer, kept: Kept<'_>) -> io::Result<New> {
         let path = self.path.with_extension(UNFINISHED);
         let written = self.write_new(&path, sealer, kept);
-        // Only some of Windows' file systems replace a file that is open.
+        // Not every Windows file system can replace an open file.
         let was_closed = cfg!(windows) && self.out.take().is_some();
         let replaced = written.and_then(|new| self.files.rename(&path, &self.path).map(|()| new));
         if replaced.is_err() {
-            // On a full disk it would be in the way of the log.
+            // On a full disk, the leftover would take space that the log needs.
             let _ = self.files.remove(&path);
             if was_closed {
                 self.out = Some(self.files.open(&self.path, Access::Change)?);
@@ -477,6 +482,8 @@ impl LogFile {
     }
 
     fn write_new(&self, path: &Path, sealer: &Sealer, kept: Kept<'_>) -> io::Result<New> {
+        // Copied records are encrypted for their sequence numbers and must keep them, so the head
+        // takes the number just before the first one.
         let number = self
             .positions
             .front()
@@ -511,7 +518,8 @@ impl LogFile {
                 end += frame.len() as u64;
             }
         }
-        // With room for the next records: a disk that has none keeps the log that it has.
+        // Allocate room for the next records now, so that a full disk fails here and the old log
+        // stays in use.
         file.write_all(&vec![0; AHEAD as usize])?;
         file.allocate(end + AHEAD, RESERVE)?;
         file.sync()?;
@@ -523,7 +531,7 @@ impl LogFile {
         })
     }
 
-    /// Goes on with a new file, once its name is durable.
+    /// Makes the rename durable and switches to the new file.
     fn go_on(&mut self, new: New) -> io::Result<()> {
         self.files.sync_folder(folder_of(&self.path))?;
         self.next = self
@@ -540,7 +548,7 @@ impl LogFile {
         Ok(())
     }
 
-    /// Has zeros, durable, up to an offset at least. The offset is within the allocated space.
+    /// Durably writes zeros up to at least `until`, which must be within the allocated space.
     fn reach(&mut self, until: u64) -> io::Result<()> {
         if until <= self.ahead {
             return Ok(());
@@ -565,7 +573,7 @@ impl LogFile {
     }
 }
 
-/// The number of the head's record, which the first sector says.
+/// Checks the first sector and returns the sequence number of the head record.
 fn preamble(first: &[u8; SECTOR]) -> Result<u64, ReadError> {
     let (magic, rest) = first.split_at(MAGIC.len());
     if magic != MAGIC {
@@ -580,7 +588,8 @@ fn preamble(first: &[u8; SECTOR]) -> Result<u64, ReadError> {
     }
 }
 
-/// The purpose that a record is sealed for: none can stand in for another.
+/// Returns the purpose that a record is encrypted for, which prevents substituting one record for
+/// another.
 fn purpose(number: u64) -> String {
     format!("log record {number}")
 }

@@ -1,14 +1,14 @@
-//! The framing of the log file. Each record has its own sectors, and each sector ends with a mark
-//! that proves it complete.
+//! The framing of the log file. Each record has its own sectors, and each sector ends with a marker
+//! that shows it was written completely.
 //!
-//! When the power goes, a disk may have written any of a record's sectors, and one of them only up
-//! to some byte. The unwritten parts still hold zeros, which were durable before the record was
-//! begun. So a record was cut short if one of its sectors is without its mark. It is damaged if it
-//! has all of them and cannot be opened.
+//! After a power failure, any subset of a record's sectors may be on the disk, and one of them may
+//! be incomplete. The unwritten parts still hold zeros, which were durable before the record was
+//! started. A record is therefore torn if one of its sectors lacks the marker. It is damaged if it
+//! has all markers but cannot be decrypted.
 //!
-//! At least one more sector follows the last record, and is durable before that record is begun. So
-//! no crash leaves a file that ends inside a record or right after one. Such a file was truncated,
-//! and may have lost any number of records.
+//! At least one more sector follows the last record, and is durable before that record is started.
+//! A crash therefore never leaves a file that ends inside a record or right after one. Such a file
+//! was truncated, and may have lost any number of records.
 
 use std::io::{self, BufReader, Read as _};
 
@@ -17,17 +17,16 @@ use crate::files::File;
 
 /// The largest unit that a disk may write atomically.
 pub(super) const SECTOR: usize = 512;
-/// How much of a record a sector has beside its mark.
+/// The number of payload bytes in a sector.
 const BODY: usize = SECTOR - 1;
-/// The last byte of a sector that was written to its end. One that was not has the zero there that
-/// was durable before.
+/// The last byte of a completely written sector. An incomplete sector still has a zero there.
 const MARK: u8 = 0xff;
-/// A record's length and its complement.
+/// The size of a record's header, which holds its length and the complement of that length.
 const HEAD: usize = 8;
-/// How much is read at once.
+/// The size of the read buffer.
 const BUFFER: usize = 1 << 20;
 
-/// A record as it stands in the file.
+/// Splits an encrypted record into marked sectors.
 pub(super) fn frame(sealed: &[u8]) -> io::Result<Vec<u8>> {
     let length = u32::try_from(sealed.len())
         .map_err(|_| io::Error::other("a record of the log is too long"))?;
@@ -44,26 +43,26 @@ pub(super) fn frame(sealed: &[u8]) -> io::Result<Vec<u8>> {
     Ok(frame)
 }
 
-/// Clears the marks of whole sectors, so that no later record can be completed by them. Only one
-/// byte of a sector changes, so a power cut leaves nothing that looks like damage.
+/// Clears the sectors' markers, so that they cannot make a later torn record look complete. Only
+/// one byte per sector changes, so a power failure leaves nothing that looks like damage.
 pub(super) fn unmark(sectors: &mut [u8]) {
     for sector in sectors.chunks_exact_mut(SECTOR) {
         sector[BODY] = 0;
     }
 }
 
-/// How many bytes a record of this length has in the file.
+/// Returns the size on disk of a record with this length.
 fn framed(length: usize) -> usize {
     (HEAD + length).div_ceil(BODY) * SECTOR
 }
 
-/// Goes through the records of a file.
+/// Reads the records of a file in order.
 #[derive(Debug)]
 pub(super) struct Scan {
     input: BufReader<Box<dyn File>>,
     /// Where the next record begins.
     pub(super) at: u64,
-    /// How far the input was read.
+    /// The number of bytes read so far.
     read: u64,
     /// The end of the last sector that is not all zeros.
     pub(super) written: u64,
@@ -71,7 +70,7 @@ pub(super) struct Scan {
 }
 
 impl Scan {
-    /// Begins with the first sector of a file, which is returned.
+    /// Starts a scan and returns the file's first sector.
     pub(super) fn begin(file: Box<dyn File>) -> Result<(Self, [u8; SECTOR]), ReadError> {
         let length = file.length()?;
         let input = BufReader::with_capacity(BUFFER, file);
@@ -86,11 +85,10 @@ impl Scan {
         Ok((scan, first))
     }
 
-    /// The next record, sealed, and where it stands; `None` at the end, which is where the next
-    /// record will stand.
+    /// Returns the offset and ciphertext of the next record, or `None` at the end of the log.
     ///
-    /// A record that was cut short is the last one and was never called durable, so the log ends
-    /// before it. If a later record was begun, this one had been durable and is damaged.
+    /// A torn record is the last one and was never reported as durable, so the log ends before it.
+    /// If a later record was started, however, this one was once durable and is damaged.
     /// `is_sealed` recognizes the start of a record.
     pub(super) fn next(
         &mut self,
@@ -113,7 +111,7 @@ impl Scan {
         Ok(None)
     }
 
-    /// The record that begins here, if it was written to its end.
+    /// Reads the record at the current position, or returns `None` if it is incomplete.
     fn record(&mut self) -> Result<Option<Vec<u8>>, ReadError> {
         let offset = self.read;
         let Some(first) = self.sector()? else {
@@ -142,7 +140,7 @@ impl Scan {
         Ok(Some(sealed))
     }
 
-    /// The next sector; `None` when there is none, or not all of one.
+    /// Reads the next sector, or returns `None` if no whole sector is left.
     fn sector(&mut self) -> io::Result<Option<[u8; SECTOR]>> {
         if self.length - self.read < SECTOR as u64 {
             return Ok(None);
@@ -157,14 +155,14 @@ impl Scan {
     }
 }
 
-/// Whether a sector was written to its end. The majority of the mark's bits decides, because no
-/// seal covers them. With an exact comparison one flipped bit would drop the last record, as if its
-/// write had been cut short.
+/// Returns whether a sector was written completely. The marker is not authenticated, so a majority
+/// of its bits decides. With an exact comparison, one flipped bit would drop the last record as if
+/// it were torn.
 fn has_mark(sector: &[u8; SECTOR]) -> bool {
     sector[BODY].count_ones() > MARK.count_ones() / 2
 }
 
-/// The length that a record begins with, if it does.
+/// Parses a record's length, or returns `None` if the sector does not start with a valid header.
 fn length(sector: &[u8; SECTOR]) -> Option<usize> {
     let (length, rest) = sector.split_first_chunk()?;
     let (complement, _) = rest.split_first_chunk()?;

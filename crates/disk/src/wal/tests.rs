@@ -1,4 +1,5 @@
-//! A log reads back as written, and refuses damaged, mixed-up or foreign-version data.
+//! Tests that a log reads back as written, and rejects data that is damaged, mixed up or from
+//! another version.
 
 use std::fs;
 use std::path::Path;
@@ -149,7 +150,7 @@ fn what_is_no_longer_needed_leaves_the_file_and_what_is_stays() {
     };
     write(&mut log, saved);
     assert!(used() < before / 10, "a tenth of it is left");
-    // A new leader replaces the uncommitted entries, before and behind where the log begins now.
+    // A new leader replaces the uncommitted entries, both before and after the log's current start.
     let state = HardState {
         term: 2,
         vote: 0,
@@ -223,7 +224,7 @@ fn what_a_later_leader_took_back_does_not_come_again_when_the_log_begins_behind_
     );
 }
 
-/// A change of these bytes needs a new format number.
+/// Any change to these bytes requires a new format number.
 #[test]
 fn the_format_of_records_stays_as_it_is() {
     let ids = |id| vec![MemberId(id)];
@@ -393,7 +394,7 @@ fn a_snapshot_stands_for_the_log_before_it() {
     };
     opened.log.commit(directory.sealer(), &[compacted]).unwrap();
     drop(opened);
-    // The same state was being saved again when the process ended.
+    // The same snapshot was being saved again when the process exited.
     let unfinished = directory.snapshot_path(2).with_extension("unfinished");
     fs::write(&unfinished, b"sta").unwrap();
     let opened = open(&directory, None).unwrap();
@@ -422,7 +423,7 @@ fn what_is_on_disk_tells_nothing_and_a_changed_entry_is_noticed() {
     let path = directory.log_path();
     let mut bytes = fs::read(&path).unwrap();
     assert!(!bytes.windows(8).any(|window| window == b"a Secret"));
-    // Its sector is behind that of the preamble and that of the head.
+    // The record's sector follows those of the preamble and the head.
     bytes[2 * frame::SECTOR + 60] ^= 1;
     fs::write(&path, bytes).unwrap();
     let error = open(&directory, None).unwrap_err();
@@ -433,8 +434,8 @@ fn what_is_on_disk_tells_nothing_and_a_changed_entry_is_noticed() {
     );
 }
 
-/// The meaningful bytes of a log: its format and number, and each record's length and ciphertext.
-/// Marks and the zeros that fill sectors up are not among them.
+/// Flags the meaningful bytes of a log: its format and number, and each record's length and
+/// ciphertext. Sector markers and padding are excluded.
 fn meaningful(log: &[u8]) -> Vec<bool> {
     const BODY: usize = frame::SECTOR - 1;
     let mut says = vec![false; log.len()];

@@ -1,7 +1,7 @@
 //! Creates Kubernetes' default roles and bindings, and restores the parts that an update removed.
 //!
-//! They lack only the roles of single controllers, and the bindings of components. A role whose
-//! annotation `rbac.authorization.kubernetes.io/autoupdate` is `false` is left as it is. Source:
+//! The roles of individual controllers and the bindings of components are omitted. A role whose
+//! `rbac.authorization.kubernetes.io/autoupdate` annotation is `false` is left unchanged. Source:
 //! Kubernetes' bootstrap policy and its reconciliation.
 
 mod table;
@@ -56,7 +56,7 @@ pub(super) fn wanted(view: &View) -> Vec<Action> {
     actions
 }
 
-/// Whether an object is the control plane's to keep.
+/// Whether the control plane reconciles an object. Users can opt out with an annotation.
 fn is_kept(object: &Value) -> bool {
     object["metadata"]["annotations"][AUTOUPDATE] != "false"
 }
@@ -100,6 +100,7 @@ fn reconcile(
 
 /// Adds the rules and aggregation selectors that a role lacks.
 fn complete_role(role: &mut Value, wanted: &Value) {
+    // Only add rules, so that those added by an administrator survive.
     let missing = uncovered(&PolicyRule::all_of(role), &PolicyRule::all_of(wanted));
     add(
         role,
@@ -125,7 +126,7 @@ fn complete_binding(binding: &mut Value, wanted: &Value) {
     add(binding, "subjects", lacking);
 }
 
-/// The items of a wanted list that are not there.
+/// Returns the items of a list in `wanted` that `object` lacks.
 fn lacking(object: &Value, wanted: &Value, field: &str) -> Vec<Value> {
     let items = |value: &Value| value[field].as_array().cloned().unwrap_or_default();
     let known = items(object);
@@ -135,7 +136,7 @@ fn lacking(object: &Value, wanted: &Value, field: &str) -> Vec<Value> {
         .collect()
 }
 
-/// Appends to a list, which is made when there is something to append.
+/// Appends to a list, creating it only if there is something to append.
 fn add(object: &mut Value, field: &str, items: Vec<Value>) {
     if items.is_empty() {
         return;
@@ -167,7 +168,7 @@ fn roles() -> impl Iterator<Item = Value> {
         let mut object =
             json!({"kind": "ClusterRole", "apiVersion": VERSION, "metadata": metadata(role.name, &labels)});
         match role.aggregates {
-            // Its rules are put together by a controller.
+            // The aggregation controller fills in the rules.
             Some(of) => {
                 let labels = json!({ format!("{GROUP}/aggregate-to-{of}"): "true" });
                 object["aggregationRule"] = json!({"clusterRoleSelectors": [{"matchLabels": labels}]});

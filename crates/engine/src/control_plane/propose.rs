@@ -15,15 +15,15 @@ use crate::peer::FORWARDED_MAX;
 use crate::reserve::Reserve;
 use crate::{Output, PeerMessage, ProposalId, ProposalOutcome};
 
-/// The most bytes of transactions in one entry, and the most uncommitted entries of this member.
+/// The size limit of an entry's transactions, and the limit on this member's uncommitted entries.
 /// Later transactions wait and form the next entry.
 const BATCH_BYTES_MAX: usize = 1 << 20;
 const BATCHES_IN_FLIGHT_MAX: usize = 2;
-/// The most waiting proposals, and the most bytes of waiting and forwarded ones: a second's work
-/// for a good disk. Further proposals get `Busy`.
+/// The limits on the number of waiting proposals, and on the size of waiting and forwarded ones:
+/// about a second's work for a good disk. Further proposals get `Busy`.
 const PENDING_MAX: usize = 16_384;
 const PENDING_BYTES_MAX: usize = 64 << 20;
-/// How long a transaction waits for a leader: an election takes no longer.
+/// How long a transaction waits for a leader, which is enough for an election.
 const LEADER_WAIT: Duration = Duration::from_secs(3);
 
 /// The source of a transaction, which waits for its outcome.
@@ -31,7 +31,7 @@ const LEADER_WAIT: Duration = Duration::from_secs(3);
 pub(super) enum Origin {
     /// This member's driver.
     Own(ProposalId),
-    /// Another member: its id, its start, and its number for the transaction.
+    /// Another member: its ID, its boot number and its sequence number for the transaction.
     Peer(MemberId, u64, u64),
 }
 
@@ -44,7 +44,7 @@ impl Origin {
     }
 }
 
-/// A transaction that is in no entry yet.
+/// A transaction that is not in a log entry yet.
 #[derive(Debug)]
 struct Pending {
     origin: Origin,
@@ -52,11 +52,11 @@ struct Pending {
     since: Instant,
 }
 
-/// The transactions that are in no entry yet, the oldest first.
+/// The pending transactions, oldest first.
 #[derive(Debug, Default)]
 pub(super) struct Queue {
     waiting: VecDeque<Pending>,
-    /// How many bytes they have.
+    /// The total size of the waiting transactions.
     bytes: usize,
 }
 
@@ -76,7 +76,7 @@ impl Queue {
         self.waiting.push_back(pending);
     }
 
-    /// Takes the oldest out, as long as they are like this.
+    /// Removes transactions from the front while they match the predicate.
     fn take_while(&mut self, mut wanted: impl FnMut(&Pending) -> bool) -> Vec<Pending> {
         let number = self
             .waiting
@@ -126,8 +126,8 @@ impl ControlPlane {
         }
     }
 
-    /// Refuses the waiting transactions that may not use the reserve. A leader whose disk has just
-    /// filled lets another member lead.
+    /// Rejects the waiting transactions that may not use the disk reserve. A leader whose disk has
+    /// just filled up hands over leadership.
     pub(super) fn note_reserve(&mut self, now: Now, reserve: Reserve, out: &mut Vec<Output>) {
         let before = std::mem::replace(&mut self.reserve, reserve);
         for pending in std::mem::take(&mut self.pending).waiting {
@@ -142,12 +142,12 @@ impl ControlPlane {
         }
     }
 
-    /// Whether this member takes no transaction at the moment, neither for itself nor for others.
+    /// Whether this member currently rejects all transactions, both local and forwarded.
     fn is_busy(&self, now: Now) -> bool {
         self.pending.is_full(self.forwards.bytes()) || self.raft.disk_hangs(now)
     }
 
-    /// Transactions of another member, for the leader of a term.
+    /// Handles transactions that another member forwarded to the leader of a term.
     pub(super) fn forwarded(
         &mut self,
         now: Now,
@@ -159,7 +159,7 @@ impl ControlPlane {
         let mut numbers = Vec::new();
         let mut lacks_space = false;
         for (number, transaction) in transactions {
-            // A duplicate gets no answer, because the first copy got one.
+            // A duplicate needs no reply, because the first copy got one.
             if !self.accepted.is_new(term, from, boot, number) {
                 continue;
             }
@@ -178,7 +178,7 @@ impl ControlPlane {
             }
         }
         decline(from, boot, numbers, out);
-        // The sender has admitted the transaction, so its disk has more space.
+        // The sender admitted the transaction, so its disk has more space and it should lead.
         if lacks_space && self.membership().voters.contains(&from) {
             self.step_raft(now, raft::Input::TransferLead(from), out);
         }
@@ -187,8 +187,8 @@ impl ControlPlane {
     /// Proposes or forwards the waiting transactions.
     pub(super) fn propose(&mut self, now: Now, out: &mut Vec<Output>) {
         if !self.pending.is_empty() && self.raft.disk_hangs(now) {
-            // Nothing could be answered: the clients can try another member, and their requests
-            // hold no memory meanwhile.
+            // Nothing can complete while the disk hangs. Failing now frees the requests' memory and
+            // lets clients try another member.
             self.give_up_waiting(&ProposalOutcome::Busy, out);
         }
         if self.leading.is_some() {
@@ -205,17 +205,19 @@ impl ControlPlane {
         );
     }
 
-    /// Ends every transaction that is in no entry yet.
+    /// Fails every transaction that is not in a log entry yet.
     pub(super) fn give_up_waiting(&mut self, outcome: &ProposalOutcome, out: &mut Vec<Output>) {
         for pending in std::mem::take(&mut self.pending).waiting {
             give_up(pending.origin, outcome.clone(), out);
         }
     }
 
-    /// Packs the waiting transactions into one entry: while a batch is being made durable the next
-    /// one fills.
+    /// Packs the waiting transactions into entries. The next batch fills while the previous one is
+    /// being persisted.
     fn pack(&mut self, now: Now, out: &mut Vec<Output>) {
         while !self.pending.is_empty() && self.batches.len() < BATCHES_IN_FLIGHT_MAX {
+            // Entry times must not go back, even if this leader's clock is behind its
+            // predecessor's.
             let mut entry = Entry::at(now.wall.max(self.last_time));
             let taken = self.take_pending(usize::MAX);
             let mut origins = Vec::with_capacity(taken.len());
@@ -243,7 +245,7 @@ impl ControlPlane {
         }
     }
 
-    /// The oldest waiting transactions, up to a count and a size, and at least one.
+    /// Takes the oldest waiting transactions, up to a count and a size, but always at least one.
     fn take_pending(&mut self, most: usize) -> Vec<Pending> {
         let mut number = 0;
         let mut bytes = 0;
@@ -339,7 +341,7 @@ impl ControlPlane {
         }
     }
 
-    /// Ends a batch that missed the log, was overwritten, or has an unknown outcome.
+    /// Fails a batch that never reached the log, was overwritten, or has an unknown outcome.
     pub(super) fn dropped(
         &mut self,
         id: raft::ProposalId,
@@ -352,6 +354,7 @@ impl ControlPlane {
         for origin in batch.origins {
             match origin {
                 Origin::Own(id) => out.push(Output::Outcome(id, outcome.clone())),
+                // The peer knows the batch's log position, and learns the outcome from its own log.
                 Origin::Peer(..) if batch.appended => {}
                 Origin::Peer(..) => give_up(origin, ProposalOutcome::NotLeader, out),
             }
@@ -359,7 +362,7 @@ impl ControlPlane {
     }
 }
 
-/// A transaction is in no log; `why` is for this member's own driver.
+/// Fails a transaction that never reached a log. Only the local driver gets the reason.
 fn give_up(origin: Origin, why: ProposalOutcome, out: &mut Vec<Output>) {
     match origin {
         Origin::Own(id) => out.push(Output::Outcome(id, why)),

@@ -70,7 +70,7 @@ where
         let mut transaction = record.update(view);
         let put = stored::put(KEYS, &next.replacement);
         transaction.writes.push(put);
-        // No earlier certificate is valid with the new keys, so the list starts again.
+        // The new keys invalidate every earlier certificate, so the revocation list can be reset.
         Revocations::default().write(view, &mut transaction);
         Ok(Decision::Commit {
             transaction,

@@ -15,13 +15,13 @@ use super::stored::{self, REVOCATIONS};
 use super::{ATTEMPTS, Unreadable};
 use crate::update::{Attempt, Backoff, Decision, Policy, ReadBarrier, Submission, Update};
 
-/// The most users with revoked certificates. A name has at most 512 bytes.
+/// The maximum number of users with revoked certificates. A name has at most 512 bytes.
 const REVOKED_USERS_MAX: usize = 1000;
 
 /// The stored list.
 #[derive(Debug, Default, Deserialize, Serialize)]
 pub(super) struct Revocations {
-    /// The revision that the last revocation read. It makes each write a change.
+    /// The revision that the last revocation read. It ensures that every write changes the object.
     last: u64,
     /// For each user, the last revision whose certificates are revoked.
     users: BTreeMap<String, u64>,
@@ -54,8 +54,8 @@ impl Revocations {
 
 /// Revokes every certificate that has been signed for a user. Later certificates are valid.
 ///
-/// The caller must pass the read barrier first, because it has to check the client's own
-/// credential behind it. An older view would miss the newest certificates.
+/// The caller must pass the read barrier first, and check the client's own credential after it. An
+/// older view would miss the newest certificates.
 #[derive(Debug)]
 pub struct RevokeUser {
     /// The common name in the user's certificates.

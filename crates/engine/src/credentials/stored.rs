@@ -23,7 +23,7 @@ pub(super) fn key(name: &str) -> ObjectKey {
     ObjectKey::new(CLUSTERS, "", name)
 }
 
-/// The precondition that an object is still as the view has it.
+/// Returns the precondition that an object has not changed since the view.
 pub(super) fn unchanged(view: &View, name: &str) -> Precondition {
     match view.object(&key(name)) {
         Some(object) => Precondition::At(key(name), object.revision()),

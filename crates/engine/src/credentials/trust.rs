@@ -13,9 +13,9 @@ use super::stored::{self, KEYS, REVOCATIONS};
 use super::{Credential, Holder, Keys, Unreadable, digest, revoked};
 use crate::{CLUSTERS, MEMBERS, MemberRecord, Published};
 
-/// What a driver has published of a member's keys. Each call returns the newest value.
+/// The key state that a driver has published for a member. Each call returns the newest value.
 ///
-/// The driver publishes both values before the view that they belong to. So a revocation takes
+/// The driver publishes both values before the view that they belong to, so a revocation takes
 /// effect before any request can see it.
 pub trait KeyHolder: Published {
     /// The driver's key material.
@@ -47,7 +47,8 @@ pub struct Trust<K> {
     /// How often the cluster has replaced its keys. It differs from the identity's generation only
     /// on a worker, whose keys are not the cluster's.
     pub key_generation: u64,
-    /// The object that cannot be decoded. If neither can, it is the keys, which refuse more.
+    /// The object that cannot be decoded. If neither can, this is `Keys`, which rejects more
+    /// credentials.
     pub unreadable: Option<Unreadable>,
     /// The digest of this process's admin token. It is valid without any state, so that an
     /// administrator can inspect and stop a member that finds no majority.
@@ -62,7 +63,7 @@ pub struct Trust<K> {
 }
 
 impl<K: Keys> Trust<K> {
-    /// The trust of a process that has read no state yet.
+    /// Creates the initial value for a process that has not read any state yet.
     pub fn new(identity: Arc<K>) -> Self {
         Self {
             key_generation: identity.generation(),
@@ -82,11 +83,11 @@ impl<K: Keys> Trust<K> {
         last_change(view) > self.seen
     }
 
-    /// The trust in a newer view.
+    /// Computes the keys and accepted credentials for a newer view.
     ///
     /// # Errors
     ///
-    /// If the view has new keys that the driver cannot load. The member must stop then.
+    /// Fails if the view has new keys that the driver cannot load. The member must then stop.
     pub fn follow(&self, view: &View) -> Result<Self, K::Error> {
         let keys = stored::read::<K::Replacement>(view, KEYS);
         let revocations = Revocations::of(view);
@@ -135,6 +136,7 @@ impl<K: Keys> Trust<K> {
     pub fn check(&self, credential: &Credential) -> Result<(), Status> {
         let is_valid = match (&credential.holder, self.unreadable) {
             (Holder::Administrator(digest), _) if *digest == self.own => true,
+            // Fail closed for any credential that the unreadable object might have revoked.
             (_, Some(why @ Unreadable::Keys)) | (Holder::User { .. }, Some(why)) => {
                 return Err(why.into());
             }
@@ -171,8 +173,8 @@ impl<K: Keys> Trust<K> {
         self.administrators.values().any(|id| *id == member)
     }
 
-    /// The transaction with which member `own` tells the others its admin token. `None` if the view
-    /// has the token already, or the member has none to publish.
+    /// Returns the transaction that publishes the admin token of member `own`. Returns `None` if
+    /// the view already has the token, or the member has none to publish.
     ///
     /// The member must have saved the keys first, because a published token tells administrators
     /// that it has them.

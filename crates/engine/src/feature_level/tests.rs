@@ -13,7 +13,7 @@ use crate::{
     AutopilotOptions, ControlPlaneOptions, PeerMessage, Restored, SNAPSHOT_AFTER_BYTES, Wants,
 };
 
-/// Three members on a network that loses nothing.
+/// Three members on a lossless network.
 struct Group {
     now: Now,
     planes: BTreeMap<MemberId, ControlPlane>,
@@ -75,8 +75,7 @@ impl Group {
             .expect("one leads")
     }
 
-    /// The process of a member is stopped, and started as a program of another level with the log
-    /// that it has.
+    /// Restarts a member with its existing log, as a binary of another level.
     fn restart(&mut self, id: MemberId, level: u32) {
         let restored = Restored {
             store: None,
@@ -89,7 +88,7 @@ impl Group {
         self.run();
     }
 
-    /// Ten seconds.
+    /// Runs the group for ten seconds.
     fn run(&mut self) {
         for _ in 0..200 {
             self.now = self.now.after(Duration::from_millis(50));

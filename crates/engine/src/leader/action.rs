@@ -5,7 +5,7 @@ use coracle_api::{Method, ObjectKey, Request, UserInfo};
 use coracle_controllers::{Action, Patch};
 use serde_json::{Value, json};
 
-/// Which request of the control plane an answer belongs to.
+/// Matches a response to a request that the control plane made.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ActionId(pub u64);
 
@@ -25,8 +25,8 @@ pub(crate) fn path(
     })
 }
 
-/// The request of an action, made by `user`; `None` for a resource that is not served, and for
-/// Events (the recorder makes those).
+/// Builds the request for an action, made as `user`. Returns `None` for a resource that is not
+/// served, and for Events, which go through the recorder.
 pub(crate) fn request(
     registry: &Registry,
     user: UserInfo,

@@ -78,7 +78,7 @@ fn removal(view: &View) -> (bool, Option<Transaction>) {
             continue;
         }
         let rows = view.list(&KEY_VALUES, name).take(REMOVED_MAX);
-        // Another namespace of the same name has a revision of its own.
+        // The precondition protects the rows of a recreated namespace with the same name.
         let transaction = Transaction {
             preconditions: vec![Precondition::At(
                 namespace.key().clone(),

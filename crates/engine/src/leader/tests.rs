@@ -5,7 +5,7 @@ use serde_json::json;
 
 use super::*;
 
-/// Wants one ConfigMap patched as long as the view has it.
+/// A controller that patches one ConfigMap for as long as it exists.
 #[derive(Debug)]
 struct Patcher;
 

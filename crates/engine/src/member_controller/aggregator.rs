@@ -1,4 +1,4 @@
-//! The two controllers of aggregated API servers. They step the API server's [`Checker`] and
+//! The two controllers for aggregated API servers. They drive the API server's [`Checker`] and
 //! [`Sweep`].
 
 use std::sync::Arc;
@@ -25,7 +25,7 @@ impl Availability {
         Self(Checker::new(options))
     }
 
-    /// Writes the condition that the last answer gives.
+    /// Writes the condition that follows from the last response.
     fn conclude(&mut self, context: Context<'_>, key: ObjectKey) -> Step<Self> {
         let (_, write) = self.0.step(context.view, &key.name, context.now);
         self.write(context, key, write)
@@ -113,7 +113,7 @@ impl MemberController for Availability {
 pub enum SweepCall {
     /// Waits for a read barrier. The driver answers with an empty response.
     Barrier,
-    /// A request to the member's API server. The driver passes it on where that server says so,
+    /// A request to the member's API server. If that server delegates it, the driver proxies it
     /// within the limits of a [`Sweep`].
     Send(Box<Request>),
 }
@@ -158,7 +158,7 @@ impl MemberController for Sweeper {
         if !context.leads || context.view.count(&API_SERVICES, None) == 0 {
             return Step::end(Requeue::OnChange);
         }
-        // In the old view of a deposed leader, a namespace may be terminating that exists anew.
+        // A deposed leader's stale view may show a namespace as terminating after it was recreated.
         Step::call(
             SweepCall::Barrier,
             |this: &mut Self, context, passed| match passed {

@@ -34,7 +34,6 @@ const RETRY: Duration = Duration::from_secs(10);
 /// The image that a node has under a name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LocalImage {
-    /// Its contents.
     pub version: ImageVersion,
     /// Whether it may have come from a registry.
     pub is_pulled: bool,
@@ -45,8 +44,8 @@ pub struct LocalImage {
 pub enum Occasion {
     /// The list or a node has changed.
     Watch,
-    /// A pod of any node needs the image. Only then does an image of the node's Engine enter the
-    /// list.
+    /// A pod on any node needs the image. Only then does an image from the node's Docker Engine
+    /// enter the list.
     Pull,
     /// A user has just imported the image on this node.
     Import,
@@ -101,8 +100,8 @@ pub(super) fn compare_image(
         let may_enter = is_wasm || occasion == Occasion::Pull;
         // A worker must not choose what other nodes run.
         let is_worker = workers(context.view).iter().any(|worker| worker == node);
-        // A node's own record tells a new build from an outdated copy. Without one, only the dates
-        // do.
+        // The node's own record distinguishes a new build from an outdated copy. Without one, only
+        // the dates can.
         let is_new = match &before {
             _ if is_worker => false,
             _ if occasion == Occasion::Import => true,
@@ -161,6 +160,7 @@ pub(super) fn compare_image(
         let members = member_names(context.view, node);
         removed.copies.retain(|node, _| members.contains(node));
     }
+    // A removed entry stays until every node has dropped its copy.
     let entry = entry.filter(|entry| !entry.is_removed || !entry.copies.is_empty());
     if entry == before {
         ImageStep::Nothing
@@ -209,8 +209,7 @@ pub(crate) fn write_image(
     })
 }
 
-/// The driver's work for one image: it runs [`NodeImage::maintain`], and
-/// answers with the reason of a failure.
+/// The driver's job for one image: run [`NodeImage::maintain`], and report the reason if it fails.
 #[derive(Debug, PartialEq, Eq)]
 pub struct ImageCall {
     /// The canonical name.
@@ -225,7 +224,7 @@ pub struct ImageCall {
 #[derive(Debug)]
 pub struct ImageCopies {
     node: String,
-    /// Of each entry: its last revision, and since when it has had too few copies.
+    /// For each entry, its last revision and since when it has had too few copies.
     seen: BTreeMap<ObjectKey, (Revision, Option<Instant>)>,
 }
 
@@ -241,7 +240,8 @@ impl ImageCopies {
         }
     }
 
-    /// How long an image may lack a copy before this node fetches it. `None`: the node need not.
+    /// Returns how long an image may lack a copy before this node fetches it, or `None` if this
+    /// node need not.
     fn patience(&self, view: &View, entry: &ClusterImage) -> Option<Duration> {
         let able = trusted_nodes(view, &self.node)
             .into_iter()
@@ -262,6 +262,7 @@ impl ImageCopies {
         let missing = Self::WANTED
             .checked_sub(holders.len())
             .filter(|missing| *missing > 0)?;
+        // The first `missing` nodes fetch at once. The rest wait their turn, in case those fail.
         Some(STAGGER * (rank + 1).saturating_sub(missing) as u32)
     }
 }

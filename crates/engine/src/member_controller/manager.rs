@@ -1,5 +1,5 @@
-//! The machine that runs one [`MemberController`]: its watches, its queue, its back-off, and its
-//! reconciles that wait for the driver.
+//! The state machine that runs one [`MemberController`]: its watches, its queue, its backoff, and
+//! the reconciles that are waiting for the driver.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -13,18 +13,18 @@ use tracing::Span;
 
 use super::{Context, MemberController, Next, Requeue, Step, Then};
 
-/// How many keys of one controller are reconciled at one time.
+/// The maximum number of concurrent reconciles per controller.
 pub(super) const RUNNING_MAX: usize = 32;
-/// The longest wait is short, because no watch tells when a disk works again.
+/// The maximum backoff is short, because no watch fires when a disk starts working again.
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), BACKOFF_MAX);
-/// A key rests until its reconcile ends, which is sooner than this.
+/// A key is paused while its reconcile runs. This duration is effectively forever.
 const WHILE_RUNNING: Duration = Duration::from_hours(24 * 365);
 
 /// The reason for a step.
 #[derive(Debug)]
 pub enum Input<Answer> {
-    /// The view has news, the member's leadership has changed, or the time of a wake-up has come.
+    /// The view or the member's leadership has changed, or a wakeup is due.
     Wake,
     /// Something other than a watch asks for a key.
     Wanted(ObjectKey),
@@ -34,7 +34,7 @@ pub enum Input<Answer> {
     Answered(ObjectKey, Answer),
 }
 
-/// The work of the driver.
+/// Work for the driver.
 #[derive(Debug)]
 pub enum Job<Call> {
     /// A request to the member's own API server.
@@ -43,12 +43,11 @@ pub enum Job<Call> {
     Call(Call),
 }
 
-/// A job of a key. The driver gives its result back exactly once.
+/// A job for a key. The driver must return its result exactly once.
 #[derive(Debug)]
 pub struct Output<Call> {
     /// The key, which has no other job meanwhile.
     pub key: ObjectKey,
-    /// The work.
     pub job: Job<Call>,
     /// The span of the reconcile.
     pub span: Span,
@@ -59,7 +58,7 @@ enum Waiting<C: MemberController> {
     Answer(Then<C, C::Answer>),
 }
 
-/// Runs a controller. All keys come again when the member's leadership changes.
+/// Runs a controller. All keys are reconciled again when the member's leadership changes.
 pub struct MemberManager<C: MemberController> {
     controller: C,
     watches: Vec<Watch>,
@@ -81,11 +80,11 @@ impl<C: MemberController> MemberManager<C> {
         }
     }
 
-    /// Takes an input, and begins the reconciles that are due.
+    /// Handles an input, and starts the reconciles that are due.
     ///
     /// # Panics
     ///
-    /// For a result that no job of its key has asked for.
+    /// Panics on a result that does not match a pending job of its key.
     pub fn step(&mut self, context: Context<'_>, input: Input<C::Answer>) -> Vec<Output<C::Call>> {
         let mut outputs = Vec::new();
         match input {
@@ -109,6 +108,7 @@ impl<C: MemberController> MemberManager<C> {
             }
         }
         let seen = self.seen.replace((context.view.revision(), context.leads));
+        // After a change of leadership, drop the last revision so that the watches list every key.
         let seen = seen
             .filter(|(_, led)| *led == context.leads)
             .map(|(revision, _)| revision);
@@ -123,6 +123,7 @@ impl<C: MemberController> MemberManager<C> {
             let Some((_, key)) = self.queue.pop(context.now.mono) else {
                 break;
             };
+            // Pause the key so that it never has two reconciles at once.
             self.queue
                 .rest((0, key.clone()), context.now.mono + WHILE_RUNNING);
             let span = tracing::debug_span!("reconcile", controller = C::NAME, %key);
@@ -180,15 +181,14 @@ impl<C: MemberController> MemberManager<C> {
         }
     }
 
-    /// When the driver steps with [`Input::Wake`] at the latest.
+    /// Returns the deadline for the next [`Input::Wake`].
     pub fn next_wakeup(&self) -> Option<Instant> {
         self.queue
             .next_wakeup()
             .filter(|_| self.running.len() < RUNNING_MAX)
     }
 
-    /// A test for the views that need a step, because a watched resource has changed since the last
-    /// one.
+    /// Returns a predicate for views in which a watched resource has changed since the last step.
     pub fn news(&self) -> impl Fn(&View) -> bool + Send + Sync {
         let watches = &self.watches;
         let (seen, _) = self.seen.unwrap_or_default();
@@ -198,7 +198,7 @@ impl<C: MemberController> MemberManager<C> {
         }
     }
 
-    /// The figures of its queue.
+    /// Returns the queue's metrics.
     pub fn statistics(&self) -> QueueStatistics {
         self.queue.statistics(0)
     }

@@ -18,7 +18,7 @@ use super::{Context, MemberController, Requeue, Step, deletion_of, ready_nodes};
 
 /// The pause between two deletions or two searches.
 const REST: Duration = Duration::from_millis(100);
-/// The time between searches without a change. A binding may arrive after the news that would have
+/// The interval between periodic searches. A binding may arrive after the change that would have
 /// prevented it.
 const INTERVAL: Duration = Duration::from_secs(10);
 /// The kinds that replace a deleted pod on any node.
@@ -27,7 +27,6 @@ const REPLACING: [&str; 4] = ["Job", "ReplicaSet", "ReplicationController", "Sta
 /// The controller of one node. Its only key stands for all pods of the node.
 #[derive(Debug)]
 pub struct MisplacedPods {
-    /// The node's name.
     pub node: String,
 }
 
@@ -88,8 +87,8 @@ impl MemberController for MisplacedPods {
     }
 }
 
-/// Whether a successor would pass the cluster's own scheduler. Any other could return to this node
-/// without end.
+/// Whether a replacement pod would go through the default scheduler. Otherwise it could land on
+/// this node again and again.
 fn is_scheduled_again(view: &View, pod: &Object) -> bool {
     let owner = pod
         .metadata()

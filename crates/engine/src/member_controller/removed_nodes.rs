@@ -1,8 +1,8 @@
 //! Deletes the Node and the pods of each removed member, so that their controllers replace the
 //! pods. Claims and volumes stay.
 //!
-//! Every full member runs it, so a leader of an earlier version delays nothing. Each deletion names
-//! a uid, and can be repeated.
+//! Every full member runs this controller, so a leader with an older version causes no delay. Each
+//! deletion has a UID precondition, so it is safe to repeat.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -25,14 +25,14 @@ const USER: &str = "system:coracle:members";
 pub struct RemovedNodes {
     id: MemberId,
     name: String,
-    /// The marks whose failure is in the log already.
+    /// The marks whose failure has already been logged.
     reported: BTreeSet<ObjectKey>,
 }
 
 /// One attempt to delete a node and its pods.
 struct Attempt {
     mark: Arc<Object>,
-    /// The first refusal. It does not hold back the other deletions.
+    /// The first error. It does not stop the other deletions.
     failure: Option<String>,
 }
 
@@ -61,7 +61,7 @@ impl MemberController for RemovedNodes {
         if node.is_empty() || self.has_member(view, node) {
             return self.finish(attempt);
         }
-        // The Node goes first, because the scheduler would put the replacements there.
+        // Delete the Node first, or the scheduler would put the replacement pods on it.
         let Some(object) = view.object(&ObjectKey::new(NODES, "", node)) else {
             return self.delete_pods(attempt, pods_on(view, node));
         };
@@ -110,7 +110,7 @@ impl RemovedNodes {
         })
     }
 
-    /// Deletes the mark, or tries everything again after a refusal.
+    /// Deletes the mark, or retries everything if a deletion failed.
     fn finish(&mut self, Attempt { mark, failure }: Attempt) -> Next {
         let key = mark.key().clone();
         if let Some(why) = failure {
@@ -145,8 +145,8 @@ fn pods_on(view: &View, node: &str) -> Vec<Arc<Object>> {
         .collect()
 }
 
-/// Deletes an object without a grace period: no node will confirm the end of a pod, and the pod's
-/// tokens must end now.
+/// Deletes an object without a grace period. No node will confirm that a pod has terminated, and
+/// the pod's tokens must expire now.
 fn delete(
     mut attempt: Attempt,
     path: String,

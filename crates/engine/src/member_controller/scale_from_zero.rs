@@ -10,23 +10,22 @@ use coracle_controllers::Watch;
 
 use super::{Context, MemberController, Requeue, Step};
 
-/// How often a start is tried. With their back-off the attempts take 11 seconds, which outlasts an
+/// The maximum number of attempts to scale up. With backoff they take 11 seconds, which outlasts an
 /// election.
 const START_TRIES: u32 = 8;
 
 /// Tells the driver that the next connection may ask for this Deployment again.
 #[derive(Debug)]
 pub struct StartEnded {
-    /// The Deployment.
     pub key: ObjectKey,
     /// The Event that the driver records.
     pub event: Option<EventRecord>,
 }
 
-/// The controller. It has no watch: connections ask for its keys.
+/// The scale-from-zero controller. It has no watches, because connections enqueue its keys.
 #[derive(Debug, Default)]
 pub struct ScaleFromZero {
-    /// The failed attempts of the starts that have not ended.
+    /// The number of failed attempts for each scale-up in progress.
     failures: BTreeMap<ObjectKey, u32>,
 }
 

@@ -46,9 +46,9 @@ impl Requested {
 pub struct Issue {
     /// The request, in DER.
     pub request: Vec<u8>,
-    /// Its `spec.usages`.
+    /// The request's `spec.usages`.
     pub usages: Vec<String>,
-    /// The wanted validity. The authority may grant less.
+    /// The requested validity period. The CA may grant less.
     pub seconds: i64,
 }
 
@@ -140,7 +140,7 @@ fn retry(key: &ObjectKey, why: &str) -> Step<Signer> {
     Step::end(Requeue::Retry)
 }
 
-/// Whether the signer issues such a certificate.
+/// Checks that the signer may issue the requested certificate.
 pub(super) fn check(signer: &str, request: &Requested, usages: &[&str]) -> Result<(), String> {
     let purpose = if signer == KUBELET_SERVING {
         "server auth"

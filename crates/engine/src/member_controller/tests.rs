@@ -107,7 +107,7 @@ impl<C: MemberController> Driver<C> {
     }
 }
 
-/// Makes one call in each reconcile, and ends as the answer says.
+/// Makes one call per reconcile, and requeues as the call's result says.
 struct Scripted;
 
 impl MemberController for Scripted {
@@ -126,8 +126,8 @@ impl MemberController for Scripted {
 
 struct Scripting(Requeue);
 
-/// The milliseconds at which the reconciles of ten seconds begin. Each takes `takes`, and `requeue`
-/// gets the number of those before.
+/// Returns the start times, in milliseconds, of all reconciles within ten seconds. Each lasts
+/// `takes`, and `requeue` gets the number of earlier ones.
 fn starts(
     wanted: impl IntoIterator<Item = usize>,
     takes: Duration,

@@ -16,8 +16,8 @@ use super::{Context, MemberController, Requeue, Step};
 
 const UID: &str = "kubernetes.io/service-account.uid";
 
-/// The controller. Its call has a namespace and a token's claims. The driver answers with a
-/// Secret's `data` under the current keys.
+/// The token controller. Its call passes a namespace and a token's claims, and the driver returns
+/// the Secret's `data` for the current keys.
 #[derive(Debug)]
 pub struct TokenSecrets;
 
@@ -69,6 +69,7 @@ impl MemberController for TokenSecrets {
             &key.namespace,
             annotation(SERVICE_ACCOUNT_NAME_ANNOTATION),
         ));
+        // A recreated ServiceAccount has a new UID, and must not inherit the old one's Secret.
         let Some(account) =
             account.filter(|account| ["", &uid_of(account)].contains(&annotation(UID)))
         else {
@@ -88,7 +89,8 @@ impl MemberController for TokenSecrets {
                 let Some(data) = data else {
                     return Step::end(Requeue::Retry);
                 };
-                // Another authority means other keys, which refuse the old token.
+                // A different CA means that the keys were replaced, so the old token is no longer
+                // valid.
                 let is_current = ["ca.crt", "namespace"]
                     .iter()
                     .all(|name| old["data"][name] == data[name]);

@@ -1,8 +1,8 @@
-//! The folders of a node's local volumes: made for a new PersistentVolume, found again after a
-//! move, and removed with it.
+//! Manages the directories of a node's local volumes: creates one for a new PersistentVolume, finds
+//! it again after a move, and removes it with the volume.
 //!
-//! The volume controller decides which volumes exist. A folder without a volume is never touched:
-//! an older backup may not know it.
+//! The volume controller decides which volumes exist. A directory without a volume is never
+//! touched, because the cluster may have been restored from a backup that predates it.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -16,45 +16,43 @@ use serde_json::{Value, json};
 
 use super::{Context, MemberController, Requeue, Step};
 
-/// Work on the disk. The driver answers with the reason of a failure, or with a [`Found`] that is
-/// empty except for `Find`.
+/// A disk operation. The driver returns an error message, or a [`Found`] that is empty except for
+/// `Find`.
 #[derive(Debug, PartialEq, Eq)]
 pub enum FolderCall {
-    /// Looks for a volume's folder in the data directory, and then at the recorded path.
+    /// Looks for a volume's directory in the data directory, and then at the recorded path.
     Find {
-        /// The folder's path below the data directory.
+        /// The directory's path relative to the data directory.
         tail: PathBuf,
         /// The path in the volume's annotation.
         recorded: Option<PathBuf>,
     },
-    /// Records beside a folder which claim uses it.
+    /// Records next to a directory which claim uses it.
     Keep {
-        /// The folder.
         folder: PathBuf,
-        /// Whether the driver makes the folder first, durably.
+        /// Whether the driver first creates the directory, durably.
         make: bool,
         /// `NAMESPACE/NAME`; empty for a free volume.
         claim: String,
     },
-    /// Removes a folder, its files and that record, durably. They need not exist.
+    /// Durably removes a directory, its files and its claim record. They need not exist.
     Remove(PathBuf),
 }
 
 /// The result of [`FolderCall::Find`].
 #[derive(Debug, Default)]
 pub struct Found {
-    /// The absolute path that the folder has, or would have, in the data directory.
+    /// The absolute path that the directory has, or would have, in the data directory.
     pub own: PathBuf,
-    /// The first of the two paths that is a folder.
+    /// The first of the two paths that is a directory.
     pub existing: Option<PathBuf>,
 }
 
-/// The controller of one node's folders.
+/// The controller of one node's volume directories.
 #[derive(Debug)]
 pub struct VolumeFolders {
-    /// The node's name.
     pub node: String,
-    /// The folder of a data directory that holds the volumes.
+    /// The subdirectory of the data directory that holds the volumes.
     pub parent: &'static str,
 }
 
@@ -101,7 +99,8 @@ impl MemberController for VolumeFolders {
             node: self.node.clone(),
         };
         if !volume.has(FOLDER) && !volume.is_going() {
-            // The finalizer comes before the folder, so that no deletion can miss the folder.
+            // Add the finalizer before creating the directory, so that no deletion can miss the
+            // directory.
             return volume.patch_metadata("finalizers", json!([FOLDER]));
         }
         let tail = Path::new(self.parent).join(&*key.name);
@@ -138,7 +137,7 @@ impl Volume {
         self.object.metadata().deletion_timestamp.is_some()
     }
 
-    /// Removes the folder where the reclaim policy says so, and then the finalizer.
+    /// Removes the directory if the reclaim policy is `Delete`, and then the finalizer.
     fn release(self, found: Found) -> Step<VolumeFolders> {
         if !self.has(FOLDER) {
             return self.clear_failure();
@@ -149,13 +148,13 @@ impl Volume {
         if self.value["spec"]["persistentVolumeReclaimPolicy"] != "Delete" {
             return release(self);
         }
-        // A directory that is gone may return after a power cut, if the process that removed it was
-        // killed before its sync.
+        // Remove the directory even if it looks absent. It could reappear after a power failure, if
+        // an earlier removal was killed before its sync.
         let folder = found.existing.unwrap_or(found.own);
         self.call(FolderCall::Remove(folder), move |volume, _| release(volume))
     }
 
-    /// Makes the folder of a new volume, and records the path of a new or moved one.
+    /// Creates the directory of a new volume, and records the path of a new or moved one.
     fn keep(
         self,
         Found { own, existing }: Found,
@@ -167,6 +166,8 @@ impl Volume {
         let is_current = existing.is_some() && existing == recorded;
         let (folder, make) = match (existing, recorded) {
             (_, None) => (own, true),
+            // Do not create an empty directory in place of a missing one, which would hide the data
+            // loss.
             (None, Some(_)) => {
                 let remedy = "or restore the claim with `coracle volume restore`; to start empty, delete the claim";
                 return self.fail(&format!("it is missing: move it to {path}, {remedy}"));

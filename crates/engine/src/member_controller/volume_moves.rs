@@ -1,10 +1,10 @@
-//! Moves a local volume to another node, or fills it from a backup. The volume's annotation
-//! [`MOVE`] is the order.
+//! Moves a local volume to another node, or fills it from a backup. The volume's [`MOVE`]
+//! annotation holds the request.
 //!
-//! The new node stops the pods, stages and verifies the files, puts them in place, and then changes
-//! the volume's node in one write. The old folder is untouched until that write, and the old node
-//! removes it afterwards. So a crash at any step loses nothing, and the restarted node begins
-//! again. A failure cancels the order, so that the pods run again.
+//! The new node stops the pods, stages and verifies the files, installs them, and then changes the
+//! volume's node in one write. The old directory is untouched until that write, and the old node
+//! removes it afterward. A crash at any step therefore loses nothing, and the restarted node starts
+//! over. A failure cancels the request, so that the pods run again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,28 +23,29 @@ use serde_json::{Value, json};
 use super::{Context, MemberController, Requeue, Step, deletion_of, is_ready};
 
 const USER: &str = "system:coracle:volumes";
-/// How often the node looks whether the pods have ended.
+/// How often the node checks whether the pods have terminated.
 const POLL: Duration = Duration::from_millis(250);
-/// How often a volume's former node looks whether the new node is ready again.
+/// How often a volume's former node checks whether the new node is ready again.
 const ABSENCE_POLL: Duration = Duration::from_secs(10);
 
-/// The driver's work on the volume of a name. It answers with the path of the volume's folder on
-/// this node, or the reason of a failure.
+/// An operation on a named volume. The driver returns the path of the volume's directory on this
+/// node, or an error message.
 #[derive(Debug, PartialEq, Eq)]
 pub enum MoveCall {
-    /// Waits until the member's view has every acknowledged write. A restarted member first sees
-    /// orders that are long done.
+    /// Waits until the member's view has every acknowledged write. A restarted member initially
+    /// sees requests that were completed long ago.
     CatchUp,
-    /// Copies the files from this node to a staging folder, and verifies them there.
+    /// Copies the files from the named node to a staging directory, and verifies them there.
     Copy(String),
-    /// Unpacks the upload with this id to the staging folder, and verifies the files there.
+    /// Unpacks the upload with this ID to the staging directory, and verifies the files there.
     Unpack(String),
-    /// Makes the staging folder the volume's folder, durably. An existing folder gets another name.
+    /// Durably makes the staging directory the volume's directory. An existing directory is
+    /// renamed.
     Install,
-    /// Removes the staging folder, the upload of the order with this id, and the mark of a restored
-    /// folder.
+    /// Removes the staging directory, the upload for the request with this ID, and the mark of a
+    /// restored directory.
     Tidy(String),
-    /// Removes the volume's folder.
+    /// Removes the volume's directory.
     Remove,
 }
 
@@ -52,20 +53,20 @@ pub enum MoveCall {
 #[derive(Debug)]
 pub struct VolumeMoves {
     node: String,
-    /// The volumes whose folders `snapshot restore` made on this node, until the node has taken
-    /// them over.
+    /// The volumes whose directories `snapshot restore` created on this node, until the node has
+    /// taken them over.
     restored: BTreeSet<String>,
     running: BTreeMap<ObjectKey, Progress>,
 }
 
-/// How far the node is with an order.
+/// The node's progress on a move.
 #[derive(Debug)]
 struct Progress {
     order: Move,
-    /// The pods that could use the old folder. Later pods cannot mount it.
+    /// The pods that could be using the old directory. Later pods cannot mount it.
     pods: BTreeSet<Uid>,
     is_staged: bool,
-    /// The path of the installed folder.
+    /// The path of the installed directory.
     folder: Option<String>,
 }
 
@@ -115,6 +116,8 @@ impl VolumeMoves {
         let order = PersistentVolume(&value)
             .pending_move()
             .filter(|order| order.to == self.node);
+        // The request in progress was completed, canceled or replaced. Clean up before anything
+        // else.
         if self
             .running
             .get(key)
@@ -143,7 +146,8 @@ impl VolumeMoves {
             });
         }
         let is_former = value["metadata"]["annotations"][MOVED_FROM] == self.node;
-        // If the new node is lost meanwhile, the old folder is the only copy.
+        // Keep the old directory until the new node is ready. If that node is lost, this is the
+        // only copy.
         if is_former && (is_here || is_ready(view, volume.attribute(attribute::NODE))) {
             let done = json!({"metadata": {"annotations": {MOVED_FROM: null}}});
             return if is_here {
@@ -215,7 +219,8 @@ impl VolumeMoves {
                 })
             });
         }
-        // A lost node never confirms the end of its pods, and a restore needs nothing from it.
+        // A lost node never confirms that its pods have terminated, and a restore needs nothing
+        // from it.
         let is_lost = from != self.node && !is_ready(view, &from);
         if is_lost && !order.restores && !progress.is_staged {
             return patch(&volume, failure(&format!("node {from:?} is not ready")));
@@ -233,7 +238,8 @@ impl VolumeMoves {
                 progress.folder = Some(folder);
             });
         };
-        // A pod that was bound to the old node meanwhile would wait there for good.
+        // A pod that was bound to the old node in the meantime would wait there forever, so delete
+        // it after the switch.
         pods.retain(|pod| {
             pod.attribute("spec.nodeName") != self.node
                 && pod.metadata().deletion_timestamp.is_none()
@@ -251,8 +257,8 @@ impl VolumeMoves {
         })
     }
 
-    /// The patch that gives the volume to this node. `from` is the node that then removes its
-    /// folder.
+    /// Builds the patch that assigns the volume to this node. `from` is the node that must then
+    /// remove its directory.
     fn switch(&self, folder: &str, from: Option<&str>) -> Value {
         let mut patch = json!({
             "metadata": {"annotations": {FOLDER: folder, MOVE: null, MOVE_FAILED: null}},
@@ -265,7 +271,7 @@ impl VolumeMoves {
     }
 }
 
-/// Why an order cannot begin.
+/// Returns the reason why a move cannot start, if any.
 fn refusal(view: &View, volume: &Object, order: &Move, pods: &[Arc<Object>]) -> Option<String> {
     let from = volume.attribute(attribute::NODE);
     let claim = storage::claim_of(volume);
@@ -299,7 +305,7 @@ fn refusal(view: &View, volume: &Object, order: &Move, pods: &[Arc<Object>]) -> 
     ))
 }
 
-/// The pods that have a node, use the volume's claim, and have not ended.
+/// Returns the scheduled pods that use the volume's claim and have not terminated.
 fn users(view: &View, volume: &Object) -> Vec<Arc<Object>> {
     let Some(claim) = storage::claim_of(volume) else {
         return Vec::new();
@@ -329,7 +335,7 @@ fn failure(why: &str) -> Value {
     json!({"metadata": {"annotations": {MOVE: null, MOVE_FAILED: why}}})
 }
 
-/// A call that is repeated after a failure.
+/// Makes a call that is retried if it fails.
 fn call(
     key: &ObjectKey,
     call: MoveCall,
@@ -348,7 +354,7 @@ fn call(
     )
 }
 
-/// A step of an order, whose failure cancels the order.
+/// Runs a step of a move. A failure cancels the move.
 fn work(volume: Arc<Object>, call: MoveCall, done: fn(&mut Progress, String)) -> Next {
     Next::call(
         (volume.key().name.to_string(), call),
@@ -364,7 +370,8 @@ fn work(volume: Arc<Object>, call: MoveCall, done: fn(&mut Progress, String)) ->
     )
 }
 
-/// A patch that fails if the volume has changed, for example because a user cancelled the order.
+/// Builds a patch that fails if the volume has changed, for example because a user canceled the
+/// move.
 fn patch_request(volume: &Object, mut patch: Value) -> Request {
     patch["metadata"]["resourceVersion"] = volume.revision().to_string().into();
     let request = Request::new(

@@ -1,8 +1,8 @@
 //! The admission of a joining machine: one write lists the new member and counts the use of its
 //! join token.
 //!
-//! A machine that got no answer repeats its join. It is recognized by its key, gets the same record
-//! again, and does not use up the token a second time.
+//! A machine that got no response repeats its join. It is recognized by its key, gets the same
+//! record again, and does not use up the token a second time.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -39,7 +39,7 @@ pub struct Admit {
 /// A machine that is in the member list.
 #[derive(Debug)]
 pub struct Admitted<K> {
-    /// Its entry in the list.
+    /// The machine's entry in the list.
     pub record: MemberRecord,
     /// The keys with which the token was valid. The driver must answer with these, because the keys
     /// of a later replacement must not reach the holder of an earlier token.

@@ -21,13 +21,13 @@ pub(crate) const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// The default number of voters.
 const VOTERS: usize = 3;
 
-/// How patient the leader is.
+/// The timeouts of the voter policy.
 #[derive(Clone, Copy, Debug)]
 pub struct AutopilotOptions {
-    /// How long a voter may be silent before a spare takes its place, unless the cluster's settings
-    /// say otherwise: laptops sleep.
+    /// How long a voter may be silent before a spare replaces it, unless the cluster's settings
+    /// override this. The default is long because laptops sleep.
     pub silent_max: Duration,
-    /// How long a learner is seen to be caught up before it becomes a voter.
+    /// How long a learner must stay caught up before it becomes a voter.
     pub stable: Duration,
 }
 
@@ -51,7 +51,7 @@ pub(crate) enum Step {
 /// A leader's observations of its peers. A new leader starts without any.
 #[derive(Debug, Default)]
 pub(crate) struct Autopilot {
-    /// Since when a member is silent, or caught up.
+    /// When each member became silent, or caught up.
     silent: BTreeMap<MemberId, Instant>,
     caught_up: BTreeMap<MemberId, Instant>,
 }
@@ -66,6 +66,7 @@ impl Autopilot {
         status: &Status,
     ) -> Option<Step> {
         self.note(now, status);
+        // Let the current membership change finish before starting another.
         if status.membership.is_joint() {
             return None;
         }
@@ -134,8 +135,8 @@ impl Group<'_> {
                 .any(|peer| peer.id == id && peer.active)
     }
 
-    /// Learners that could vote from now on: those that ask for it, and (`spares`) those that leave
-    /// it to the cluster.
+    /// Returns the learners that are ready to vote: those that ask to and, with `spares`, those
+    /// that let the cluster decide.
     fn eligible(&self, spares: bool) -> Vec<MemberId> {
         let stable = |id: &MemberId| {
             let since = self.autopilot.caught_up.get(id);
@@ -154,7 +155,7 @@ impl Group<'_> {
             .collect()
     }
 
-    /// Members that must not get the log.
+    /// Removes a member that must no longer receive the log.
     fn leave(&self) -> Option<Step> {
         let membership = self.membership();
         let id = membership
@@ -189,7 +190,7 @@ impl Group<'_> {
             .map(|peer| peer.id)
     }
 
-    /// Members of the list that are not in the group yet.
+    /// Adds a listed member that is not in the group yet, as a learner.
     fn join(&self) -> Option<Step> {
         let members = self.membership().members();
         let comes =
@@ -211,6 +212,7 @@ impl Group<'_> {
                 .filter(|id| !chosen.contains(id))
                 .collect();
             let missing = VOTERS - voters - chosen.len();
+            // Promote spares only if they complete the set. Two voters are less available than one.
             if others.len() >= missing {
                 chosen.extend(others.into_iter().take(missing));
             }
@@ -223,8 +225,8 @@ impl Group<'_> {
         )))
     }
 
-    /// A spare for a voter that has been silent for too long, which stays as a learner in case it
-    /// comes back.
+    /// Replaces a long-silent voter with a spare. The old voter stays as a learner in case it
+    /// returns.
     fn replace(&self) -> Option<Step> {
         let silent = |id: &&MemberId| {
             let since = self.autopilot.silent.get(id);

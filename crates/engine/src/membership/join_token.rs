@@ -1,9 +1,9 @@
 //! Join tokens: `C1<SHA-256 of the CA certificate>::<id>.<secret>`.
 //!
-//! Each is a Secret of the type that Kubernetes has for them, `bootstrap-token-<id>` in kube-system
-//! (<https://kubernetes.io/docs/reference/access-authn-authz/bootstrap-tokens/>). It only admits
-//! machines and gives no access to the API. Tokens are created and deleted by API requests, which
-//! this module builds and the driver sends.
+//! Each token is stored as a Kubernetes bootstrap token Secret, `bootstrap-token-<id>` in
+//! kube-system (<https://kubernetes.io/docs/reference/access-authn-authz/bootstrap-tokens/>). It
+//! only admits machines and gives no access to the API. Tokens are created and deleted through API
+//! requests, which this module builds and the driver sends.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,21 +27,21 @@ const PREFIX: &str = "bootstrap-token-";
 const TYPE: &str = "bootstrap.kubernetes.io/token";
 /// The usage that makes a bootstrap token a join token.
 const USE: &str = "usage-coracle-join";
-/// The same for a token that admits only workers.
+/// The usage of a token that admits only workers.
 const WORKER_USE: &str = "usage-coracle-join-worker";
 /// The remaining uses of a token that has a limit.
 const LEFT: &str = "coracle-uses-left";
 /// The ids of the members that joined with the token, separated by commas. They may repeat their
 /// join, and the removal of one revokes the token.
 const JOINED: &str = "coracle-joined-members";
-/// The member that created the token, and the hash of the cluster's CA at that time. The token is
-/// revoked with either. A thief could write the next generation's number into a Secret, but cannot
-/// know the next hash.
+/// The member that created the token, and the hash of the cluster's CA at that time. Removing the
+/// member or replacing the CA revokes the token. An attacker could write the next generation's
+/// number into a Secret, but cannot predict the next hash.
 const MAKER: &str = "coracle-member";
 const AUTHORITY: &str = "coracle-authority";
 const ID_CHARS: usize = 6;
 const SECRET_CHARS: usize = 16;
-/// The most tokens in a cluster, and the longest time that one is valid.
+/// The maximum number of tokens in a cluster, and a token's maximum lifetime.
 const TOKENS_MAX: usize = 1000;
 const LIFE_MAX: Duration = Duration::from_hours(24 * 365);
 const LIFE_DEFAULT: Duration = Duration::from_hours(24);
@@ -56,7 +56,7 @@ pub struct JoinToken {
 }
 
 impl JoinToken {
-    /// Parses a token. `None` for any other text.
+    /// Parses a token, or returns `None` if it is malformed.
     pub fn parse(text: &str) -> Option<Self> {
         let (ca, credential) = text.trim().strip_prefix(VERSION)?.split_once("::")?;
         let (id, secret) = credential.split_once('.')?;
@@ -115,7 +115,7 @@ impl TokenOptions {
         Ok(())
     }
 
-    /// Makes a token of member `maker`. `random` provides its id and its secret.
+    /// Creates a token on behalf of member `maker`. `random` provides its ID and its secret.
     ///
     /// # Panics
     ///
@@ -163,8 +163,8 @@ impl TokenOptions {
     }
 }
 
-/// The deletion of the oldest used-up token, if there is no room for a new one. Until then a
-/// used-up token stays, so that an interrupted join can be repeated.
+/// Returns a request that deletes the oldest used-up token, if there is no room for a new one.
+/// Until then, a used-up token is kept so that an interrupted join can be repeated.
 ///
 /// # Errors
 ///
@@ -193,7 +193,7 @@ pub struct ListedToken {
     pub expires: String,
     /// Whether that time has passed, or cannot be read.
     pub is_expired: bool,
-    /// Its creator's note.
+    /// The note from the token's creator.
     pub description: String,
     /// `None` for a token without a limit.
     pub uses_left: Option<u64>,
@@ -223,6 +223,7 @@ pub fn list(view: &View, keys: &impl Keys, now: Timestamp) -> Vec<ListedToken> {
 ///
 /// 404 if the view has no such token.
 pub fn revocation(view: &View, id: &str) -> Result<Request, Status> {
+    // Strip the secret, so that it cannot appear in the error message.
     let id = JoinToken::parse(id).map_or_else(|| id.to_owned(), |token| token.credential);
     let id = id.split('.').next().unwrap_or_default();
     if !tokens(view).any(|token| field(&token, "token-id") == id) {
@@ -235,7 +236,6 @@ pub fn revocation(view: &View, id: &str) -> Result<Request, Status> {
 /// An expired or revoked token whose Secret still exists.
 #[derive(Debug)]
 pub struct StaleToken {
-    /// The token's id.
     pub id: String,
     /// Whether it could still admit a machine if it were not revoked.
     pub was_usable: bool,
@@ -243,7 +243,7 @@ pub struct StaleToken {
     pub deletion: Request,
 }
 
-/// The expired and revoked tokens. Members refuse them whether or not they are deleted.
+/// Returns the expired and revoked tokens. Members reject them whether or not they are deleted.
 pub fn stale(view: &View, keys: &impl Keys, now: Timestamp) -> Vec<StaleToken> {
     tokens(view)
         .filter(|token| is_expired(token, now) || is_revoked(view, keys, token))
@@ -271,6 +271,8 @@ impl Presented {
     ) -> Result<Self, Status> {
         let (id, secret) = credential.split_once('.').unwrap_or_default();
         let key = ObjectKey::new(SECRETS, NAMESPACE, &format!("{PREFIX}{id}"));
+        // Missing, revoked and wrong tokens all get the same error, so that a guess reveals
+        // nothing.
         let unknown = || {
             refused(
                 "it is unknown: it is mistyped, expired long ago, or was revoked, perhaps by the removal of a member",
@@ -280,6 +282,7 @@ impl Presented {
         let token = secret_of(stored)
             .filter(|token| !is_revoked(view, keys, token))
             .ok_or_else(unknown)?;
+        // Compare digests, so that the comparison's timing does not leak the secret.
         let is_equal = digest(&field(&token, "token-secret")) == digest(secret);
         // A Secret without the field reads as an empty secret.
         if !is_equal || secret.is_empty() {
@@ -379,8 +382,8 @@ fn uses_left(token: &Value) -> Option<u64> {
     has_field(token, LEFT).then(|| field(token, LEFT).parse().unwrap_or(0))
 }
 
-/// The entries of a field that lists members. An unreadable field gives one empty entry, which is
-/// no member's id.
+/// Parses a field that lists member IDs. An unreadable field yields one empty entry, which matches
+/// no member.
 fn member_ids(token: &Value, name: &str) -> Vec<String> {
     if has_field(token, name) {
         field(token, name).split(',').map(str::to_owned).collect()
@@ -394,7 +397,8 @@ fn is_expired(token: &Value, now: Timestamp) -> bool {
     Timestamp::parse(&field(token, "expiration")).map_or(true, |expires| expires <= now)
 }
 
-/// Whether the keys were replaced since, or a member that made or used the token was removed.
+/// Whether the keys have been replaced since the token was created, or a member that created or
+/// used it was removed.
 ///
 /// The removed machine still knows the token, and could join again under a new key. A revocation
 /// does not wait for the Secret's deletion.

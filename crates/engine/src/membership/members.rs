@@ -1,9 +1,9 @@
 //! The member list, with each member's addresses and desired role.
 //!
-//! Each member is a stored object of Coracle's own resource. So replication, forwarding, snapshots,
-//! digests and watches need no special code for it. Raft knows only ids, and the leader makes its
-//! group match this list ([`crate::Autopilot`]). A removed member stays in the list for a long
-//! time, so that peers can tell it of its removal. No id is used twice.
+//! Each member is a stored object of a Coracle-specific resource, so replication, forwarding,
+//! snapshots, digests and watches need no special code for it. Raft knows only IDs, and the leader
+//! makes its group match this list ([`crate::Autopilot`]). A removed member stays in the list for a
+//! long time, so that peers can notify it of its removal. IDs are never reused.
 
 use coracle_api::{Attributes, GroupResource, Object, ObjectKey, canonical_json};
 use coracle_raft::{MemberId, Membership, Suffrage};
@@ -13,49 +13,49 @@ use serde_json::json;
 
 /// The resource of the list.
 pub const MEMBERS: GroupResource = GroupResource::builtin("coracle.dev", "members");
-/// How many members a cluster has at most. Removed members do not count.
+/// The maximum number of members in a cluster. Removed members do not count.
 pub const MEMBERS_MAX: usize = 1000;
-/// How many removed members the list keeps. Peers refuse an earlier one as unknown.
+/// How many removed members the list keeps. Peers reject members that were removed earlier as
+/// unknown.
 const REMOVED_KEPT_MAX: usize = 1000;
 
 /// A member's desired role.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Wants {
-    /// A voter where the cluster needs one.
+    /// The member becomes a voter if the cluster needs one.
     #[default]
     Auto,
     /// A voter, even if the cluster has enough.
     Voter,
-    /// It only runs pods, outside the Raft group: see [`crate::worker`].
+    /// The member only runs pods, outside the Raft group: see [`crate::worker`].
     Worker,
     /// The member is removed permanently.
     Removed,
 }
 
 impl Wants {
-    /// Whether the member is a full one: it has the keys and the whole state.
+    /// Whether this is a full member, which has the keys and the whole state.
     pub fn is_full(self) -> bool {
         matches!(self, Self::Auto | Self::Voter)
     }
 }
 
-/// A member, as the list has it.
+/// An entry in the member list.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberRecord {
-    /// Its id.
     pub id: MemberId,
-    /// Its name, for people.
+    /// The member's human-readable name.
     pub name: String,
-    /// Where it may be reached: hints, the newest first.
+    /// The addresses at which the member may be reachable, newest first. They are only hints.
     pub addresses: Vec<String>,
     /// The desired role.
     pub wants: Wants,
-    /// Its public key as its certificate has it, in the form that the driver compares.
+    /// The public key in the member's certificate, in the form that the driver compares.
     pub identity: String,
 }
 
 impl MemberRecord {
-    /// A voter of which nothing else is known yet.
+    /// Creates a voter's record with only its ID.
     pub fn voter(id: MemberId) -> Self {
         Self {
             id,
@@ -66,7 +66,7 @@ impl MemberRecord {
         }
     }
 
-    /// The list, by id.
+    /// Returns all members, ordered by ID.
     pub fn all(view: &View) -> Vec<Self> {
         let mut all: Vec<Self> = view
             .list(&MEMBERS, None)
@@ -105,13 +105,13 @@ impl MemberRecord {
         let mut removed = Self::all(view);
         removed.retain(|record| record.wants == Wants::Removed);
         let surplus = removed.len().saturating_sub(REMOVED_KEPT_MAX);
-        // The next id follows from the highest one, and a member leaves the Raft group only by its
-        // record.
+        // Keep the highest ID, from which the next one is derived. Also keep members that are still
+        // in the Raft group, because only their record gets them removed from it.
         let highest = highest_id(view);
         removed.retain(|record| {
             record.id != highest && group.suffrage(record.id) == Suffrage::Outside
         });
-        // The removal is the last write of a record.
+        // The removal is a record's last write, so its revision orders the removals.
         removed.sort_by_cached_key(|record| {
             view.object(&key(record.id)).map(|object| object.revision())
         });

@@ -1,5 +1,5 @@
-//! The mark of a removed member's node, which stays in the store until the Node and its pods are
-//! deleted.
+//! Marks a removed member's node for deletion. The mark stays in the store until the Node and its
+//! pods are deleted.
 //!
 //! The write that removes a member also sets the mark, so no crash leaves a Node behind.
 //! [`crate::member_controller::RemovedNodes`] does the deletions, because they need an API server,
@@ -13,7 +13,7 @@ use serde_json::json;
 
 use crate::{MemberRecord, Wants};
 
-/// The beginning of a mark's name. The node's name follows.
+/// The prefix of a mark's name, which is followed by the node's name.
 const PREFIX: &str = "removed-node-";
 
 /// The write that marks a node for deletion.
@@ -32,8 +32,7 @@ pub fn is_marked(view: &View, node: &str) -> bool {
     view.object(&key(node)).is_some()
 }
 
-/// The refusal of a request with which a removed member would register its Node again, in the
-/// moments before it stops.
+/// Rejects a removed member's attempt to register its Node again in the moments before it stops.
 ///
 /// The removal precedes the Node's deletion in the log, so a member that misses its Node also sees
 /// its removal.

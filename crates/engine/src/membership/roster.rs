@@ -1,4 +1,4 @@
-//! What a member knows about its peers, and the decisions of the handshake between two members.
+//! A member's knowledge of its peers, and the decisions in the handshake between two members.
 //!
 //! `coracle recover` gives one member a new incarnation, but keeps the old keys and ids. That
 //! member considers all other full members removed, although they may be a healthy majority. Only
@@ -12,15 +12,15 @@ use serde::{Deserialize, Serialize};
 
 use crate::{ClusterRecord, MemberRecord, PeerMessage, Wants, has_state};
 
-/// The standing of a member that presents a certificate.
+/// The membership status of a peer that presents a certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// It belongs to the cluster.
+    /// The peer belongs to the cluster.
     Known,
-    /// It is removed but still in the Raft group. Peers accept only the messages that complete its
-    /// removal.
+    /// The peer is removed but still in the Raft group. Only the messages that complete its removal
+    /// are accepted.
     Leaving,
-    /// It is removed and has left the Raft group.
+    /// The peer is removed and has left the Raft group.
     Removed,
     /// The list lacks the member, or has another key for it.
     Unknown,
@@ -36,7 +36,7 @@ impl Verdict {
     pub fn may_send(self, message: &PeerMessage) -> bool {
         match self {
             Self::Known => true,
-            // Raft needs its vote and its responses until the group has dropped it.
+            // Raft needs the peer's votes and responses until the group has dropped it.
             Self::Leaving => matches!(
                 message,
                 PeerMessage::Raft(_) | PeerMessage::Forwarded { .. } | PeerMessage::Declined { .. }
@@ -46,7 +46,7 @@ impl Verdict {
     }
 }
 
-/// A member's answer to the greeting of a peer.
+/// A member's response to a peer's greeting.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 pub struct Welcome {
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -88,23 +88,23 @@ pub struct Roster {
 }
 
 impl Roster {
-    /// Takes a full member's state and Raft group. The driver calls this whenever the member list
-    /// or the group changes.
+    /// Updates the roster from a full member's state and Raft group. The driver calls this whenever
+    /// the member list or the group changes.
     pub fn follow(&mut self, view: &View, group: &Membership) {
         self.set_incarnation(view);
         self.set_list(MemberRecord::all(view));
         self.regroup(group.members());
     }
 
-    /// Takes the objects that a worker has loaded or received.
+    /// Updates the roster from the objects that a worker has loaded or received.
     pub fn follow_mirror(&mut self, view: &View) {
         self.set_incarnation(view);
         self.set_list(MemberRecord::all(view));
         self.regroup(self.full_members().collect());
     }
 
-    /// Takes the objects that a starting worker has saved. Its saved member list is newer than
-    /// these, so the records stay.
+    /// Updates the roster from a starting worker's saved objects. Its saved member list is newer
+    /// than those, so the records are kept.
     pub fn resume_mirror(&mut self, view: &View) {
         self.set_incarnation(view);
         self.regroup(self.full_members().collect());
@@ -119,8 +119,8 @@ impl Roster {
         self.update(list);
     }
 
-    /// Merges in a list. Other records stay, because a lagging state knows less than the member
-    /// that admitted this one.
+    /// Merges in a list. Records that it lacks are kept, because a lagging state knows less than
+    /// the member that admitted this one.
     pub fn update(&mut self, list: Vec<MemberRecord>) {
         for record in list {
             // A removed member never returns.
@@ -130,11 +130,11 @@ impl Roster {
         }
     }
 
-    /// Takes note of the records that the cluster has pruned from its stored list.
+    /// Handles the records that the cluster has pruned from its stored list.
     ///
-    /// Ids only rise, so a list that has a higher id is no older than a record that it lacks. This
-    /// member may have slept through that removal. So the record first counts as removed, which
-    /// closes its connections, and goes with the next list.
+    /// IDs only increase, so a list with a higher ID is at least as new as a record that it lacks.
+    /// This member may have missed that removal while asleep. The record is therefore first marked
+    /// as removed, which closes its connections, and is dropped with the next list.
     fn forget_pruned(&mut self, list: &[MemberRecord]) {
         let listed: BTreeSet<MemberId> = list.iter().map(|record| record.id).collect();
         let Some(highest) = listed.last() else {
@@ -155,7 +155,7 @@ impl Roster {
         self.group = Some(members).filter(|members| !members.is_empty());
     }
 
-    /// The standing of a peer that presents this key.
+    /// Returns the status of a peer that presents this key.
     pub fn verdict(&self, id: MemberId, identity: &str) -> Verdict {
         match self.records.get(&id) {
             Some(record) if record.wants == Wants::Removed => match &self.group {
@@ -168,7 +168,7 @@ impl Roster {
         }
     }
 
-    /// This member's answer to the greeting of a peer with this standing.
+    /// Builds the response to the greeting of a peer with this status.
     pub fn welcome(&self, verdict: Verdict) -> Welcome {
         let refused = match verdict {
             Verdict::Known | Verdict::Leaving => None,
@@ -181,7 +181,7 @@ impl Roster {
         }
     }
 
-    /// Takes a peer's answer to this member's greeting.
+    /// Handles a peer's response to this member's greeting.
     ///
     /// # Errors
     ///
@@ -194,7 +194,8 @@ impl Roster {
         match welcome.refused {
             None => Ok(()),
             Some(_) if self.is_separate(peer) => Err(Rejection::Separate),
-            // A worker or a stolen machine could otherwise stop every member.
+            // Only trust full members here. Otherwise a worker or a stolen machine could stop every
+            // member.
             Some(Refusal::Removed) if self.is_full(peer) => Err(Rejection::Removed),
             Some(_) => Err(Rejection::Unknown),
         }
@@ -227,7 +228,7 @@ impl Roster {
         self.wants(id).is_some_and(|wants| wants != Wants::Removed)
     }
 
-    /// Whether a member is trusted: it is listed, not removed, and no worker.
+    /// Whether a member is trusted: it is listed, not removed, and not a worker.
     pub fn is_full(&self, id: MemberId) -> bool {
         self.wants(id).is_some_and(Wants::is_full)
     }
@@ -242,7 +243,7 @@ impl Roster {
         self.record(id).map(|record| record.wants)
     }
 
-    /// A member's record, also after its removal.
+    /// Returns a member's record, even after its removal.
     pub fn record(&self, id: MemberId) -> Option<&MemberRecord> {
         self.records.get(&id)
     }

@@ -13,9 +13,8 @@ const MEMORY_PER_STORED_BYTE: u64 = 4;
 /// A member with too little memory for its cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SmallMember {
-    /// The member's id.
     pub id: MemberId,
-    /// Sentences for the administrator, with the consequence and the remedies.
+    /// A message for the administrator, with the consequences and the remedies.
     pub warning: String,
 }
 

@@ -1,5 +1,5 @@
-//! Fake nodes: the leader gives an agent to each Node with the annotation, and limits how much they
-//! begin at a time.
+//! Fake nodes. The leader runs an agent for each annotated Node, and limits how much work they
+//! start at a time.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -21,20 +21,20 @@ pub const FAKE_CAPACITY: Capacity = Capacity {
     memory: 256 << 30,
     pods: 110,
 };
-/// The disk that it has for pods, in bytes: a terabyte, as many charts ask for some.
+/// A fake node's ephemeral storage in bytes. Many charts request some, so it has a terabyte.
 const FAKE_STORAGE: (&str, u64) = ("ephemeral-storage", 1 << 40);
-/// While this many requests and starts are under way, new fake nodes and their new pods wait. A
-/// starting pod holds many times the memory of an idle one, and a full queue of the brain would
-/// lose heartbeats.
+/// While this many requests and starts are in flight, new fake nodes and their new pods wait. A
+/// starting pod uses many times the memory of an idle one, and a full control loop queue would lose
+/// heartbeats.
 const UNDER_WAY_MAX: usize = 256;
 
-/// The fake nodes and pods that wait, and the work under way that they wait for.
+/// The waiting fake nodes and pods, and the work in flight that they are waiting for.
 #[derive(Debug, Default)]
 pub(super) struct Adoption {
     pub(super) leads: bool,
-    /// The requests of all agents without an answer.
+    /// The number of agent requests in flight.
     pub(super) requests: usize,
-    /// The fake pods that began since the last tick, which sends their requests.
+    /// The number of fake pods started since the last tick. The next tick sends their requests.
     pub(super) starts: usize,
     /// Changed Nodes without an agent, which may be fake ones.
     candidates: BTreeSet<Arc<str>>,
@@ -71,7 +71,8 @@ impl Adoption {
         self.can_adopt() || (self.has_room() && !self.held_order.is_empty())
     }
 
-    /// Only a tick frees the room of starts, and their agents may be gone.
+    /// Whether a tick is needed. Only a tick resets `starts`, and the agents that would cause one
+    /// may be gone.
     pub(super) fn needs_tick(&self) -> bool {
         self.starts > 0 || self.can_adopt()
     }
@@ -135,8 +136,8 @@ impl NodeSet {
             .push((node.name, NodeSetOutput::Left(node.addresses)));
     }
 
-    /// Whether the event is about a pod that waits for room. A listing adds none, because an agent
-    /// ends the pods that it lacks.
+    /// Whether the event is about a pod that must wait for capacity. A listing never adds waiting
+    /// pods, because an agent terminates the pods that a listing omits.
     pub(super) fn holds_back(&mut self, node: &str, event: &WatchEvent, is_listing: bool) -> bool {
         let Some(pod) = pod_of(event).filter(|_| self.is_fake(node)) else {
             return false;
@@ -201,13 +202,13 @@ impl NodeSet {
             self.tell(&name, event, view);
         }
         self.step_agent(&name, Input::Synced);
-        // An agent that still lacks the list of containers at its first report would call its Node
-        // not Ready.
+        // Deliver the list of containers now. Without it, the agent's first report would mark its
+        // Node not Ready.
         self.tell_due(&name);
     }
 
-    /// Keeps waiting fake nodes alive: a new leader may need longer than the nodes' grace to take
-    /// over all their pods.
+    /// Sends heartbeats for waiting fake nodes. A new leader may need longer than the node grace
+    /// period to take over all their pods.
     pub(super) fn keep_waiting_alive(&mut self, view: &View) {
         let Adoption {
             candidates,
@@ -231,8 +232,8 @@ impl NodeSet {
     }
 }
 
-/// Whether a fake node must fall silent, so that a test can let it die. In `view` the annotation
-/// may be back already.
+/// Whether a fake node's annotation was removed, which is how a test simulates its failure. The
+/// annotation may already be back in `view`.
 pub(super) fn has_lost_mark(node: &Object, view: &View) -> bool {
     !is_marked_fake(node)
         && view

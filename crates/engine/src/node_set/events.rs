@@ -1,5 +1,5 @@
-//! Writes a node's Events: those about one Event object in the order in which they were recorded,
-//! the others side by side.
+//! Writes a node's Events. Writes to the same Event keep their order, and the others run
+//! concurrently.
 //!
 //! The writer never blocks the node. It drops Events when the queue is full, and a failure only
 //! loses an Event.
@@ -14,17 +14,17 @@ use coracle_base::{Instant, TokenBucket};
 
 use super::{Node, NodeRequest, NodeSet, NodeSetOutput, Requester};
 
-/// The writes that may wait: a burst of a full node's pods, twice over.
+/// The capacity of the queue: twice the burst from a full node's pods.
 const QUEUE_MAX: usize = 1024;
-/// The writes that are under way at a time.
+/// The maximum number of writes in flight.
 const UNDER_WAY_MAX: usize = 64;
 
-/// The Events of one type that a member's nodes may write at once, and how far apart after that.
+/// The burst size and refill interval for Events of one type from a member's nodes.
 const BURST: u32 = 2_000;
 const REFILL_MILLIS: u64 = 40;
 
-/// Sheds Events under a flood: a pod's three Events cost more than the pod. Each type has its own
-/// token bucket, so that starting pods hide no warning.
+/// Sheds Events under load, since a pod's three Events cost more than the pod itself. Each type has
+/// its own token bucket, so that starting pods cannot crowd out warnings.
 #[derive(Debug, Default)]
 pub(super) struct EventBudget {
     buckets: BTreeMap<EventType, TokenBucket<BURST, REFILL_MILLIS>>,
@@ -47,9 +47,9 @@ impl EventBudget {
 /// The Event of a write.
 #[derive(Clone, Debug)]
 pub(super) struct EventName {
-    /// Its namespace and name.
+    /// The Event's namespace and name.
     key: (String, String),
-    /// Whether the write counts an Event up that was written before.
+    /// Whether the write increments the count of an existing Event.
     counts: bool,
 }
 
@@ -85,7 +85,7 @@ impl EventQueue {
         ));
     }
 
-    /// The oldest write, unless one for the same Event is under way, or too many are.
+    /// Takes the oldest write, unless one for the same Event is in flight or the limit is reached.
     fn pop(&mut self) -> Option<(EventName, EventWrite)> {
         let under_way = &mut self.under_way;
         self.waiting.pop_front_if(|(event, _)| {
@@ -95,7 +95,7 @@ impl EventQueue {
 }
 
 impl Node {
-    /// Sends the writes whose turn has come.
+    /// Sends the writes that are ready.
     pub(super) fn write_events(&mut self, out: &mut Vec<(Arc<str>, NodeSetOutput)>) {
         while let Some((event, write)) = self.events.pop() {
             let user = UserInfo::node(&self.name);
@@ -118,7 +118,7 @@ impl Node {
 }
 
 impl NodeSet {
-    /// Ends a write. An Event that could not be counted is made anew the next time.
+    /// Completes a write. An Event whose count could not be updated is created again next time.
     pub(super) fn event_written(&mut self, name: &str, event: &EventName, response: &Response) {
         if let Some(status) = response.failure() {
             tracing::debug!(node = name, %status, "an event was not recorded");

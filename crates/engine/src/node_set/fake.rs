@@ -10,7 +10,7 @@ use coracle_node::NodeConfig;
 use coracle_node::fake::{FakeRuntime, Script};
 use coracle_runtime::{RuntimeCommand, RuntimeEvent};
 
-/// A runtime that runs nothing, with its events to come.
+/// A runtime that runs nothing, with its pending events.
 #[derive(Debug, Default)]
 pub(super) struct FakeNode {
     runtime: FakeRuntime,
@@ -32,7 +32,6 @@ impl FakeNode {
         }
     }
 
-    /// Takes a command.
     pub(super) fn command(&mut self, command: &RuntimeCommand, now: Now) {
         // An empty answer would wake the agent a second time for each heartbeat.
         if matches!(command, RuntimeCommand::Stats) && !self.runtime.has_had_load() {
@@ -56,19 +55,20 @@ impl FakeNode {
         }
     }
 
-    /// Notes a changed pod, whose pretended usage may differ now.
+    /// Notes a changed pod, whose simulated usage may now differ.
     pub(super) fn pod_changed(&mut self, pod: &Object, now: Now) {
         self.runtime.pod_changed(pod, now);
     }
 
-    /// The events whose time has come and that still happen.
+    /// Returns the events that are due and still apply.
     pub(super) fn due(&mut self, now: Now) -> Vec<RuntimeEvent> {
         let mut due = Vec::new();
         while let Some(number) = self.due.pop(now.mono) {
             due.extend(self.events.remove(&number));
         }
         due.retain(|event| self.runtime.is_current(event));
-        // An agent would drop the overdue exit of a resumed container that it does not know yet.
+        // List existing containers first. An agent would drop the overdue exit of a container that
+        // it does not know yet.
         due.sort_by_key(|event| !matches!(event, RuntimeEvent::Existing(_)));
         due
     }
@@ -78,7 +78,7 @@ impl FakeNode {
         self.runtime.running()
     }
 
-    /// When the next is due.
+    /// When the next event is due.
     pub(super) fn next_wakeup(&self) -> Option<Instant> {
         self.due.next()
     }

@@ -1,5 +1,5 @@
-//! What a node's agent needs to hear of the cluster: its Node, its pods, the ConfigMaps, Secrets
-//! and claims that these name, the volumes of those claims, and all Services and RuntimeClasses.
+//! Selects the objects that a node's agent needs: its Node, its pods, the ConfigMaps, Secrets and
+//! claims that those reference, the volumes of those claims, and all Services and RuntimeClasses.
 //!
 //! A feed serves every node of a process at once. It reads only views, so it works on leaders,
 //! followers and workers alike.
@@ -21,7 +21,7 @@ const NODE_NAME: &str = "spec.nodeName";
 /// The fields of a container that reference other objects.
 const IN_CONTAINER: Fields = Fields::Only(&[("env", Fields::All), ("envFrom", Fields::All)]);
 
-/// The same of a volume, and of a source of a projected one.
+/// The fields of a volume, and of a projected volume's source, that reference other objects.
 const IN_VOLUME: Fields = Fields::Only(&[
     ("configMap", NAME),
     ("secret", NAME),
@@ -42,7 +42,7 @@ const NAMES: Fields = Fields::Only(&[(
     ]),
 )]);
 
-/// The feed of some nodes.
+/// Produces the watch events for a set of nodes.
 #[derive(Debug, Default)]
 pub struct NodeFeed {
     position: Option<Revision>,
@@ -63,17 +63,16 @@ struct Interests {
 pub(crate) type NodeNews = Vec<(String, WatchEvent)>;
 
 impl NodeFeed {
-    /// Adds a node and returns everything that it must know now; after these it is in sync with
-    /// `view`.
+    /// Adds a node and returns the events that bring it in sync with `view`.
     ///
-    /// The feed must be polled up to `view` before: otherwise the node would hear of some changes
+    /// The feed must already have been polled up to `view`, or the node would get some changes
     /// twice.
     pub fn add(&mut self, view: &View, node: &str) -> Vec<WatchEvent> {
         self.list(view, node, true)
     }
 
-    /// [`Self::add`] without Services. They only become variables of programs, and a fake node runs
-    /// none.
+    /// Like [`Self::add`], but without Services. They only become environment variables, and a fake
+    /// node runs no processes.
     pub fn add_fake(&mut self, view: &View, node: &str) -> Vec<WatchEvent> {
         self.list(view, node, false)
     }
@@ -127,7 +126,7 @@ impl NodeFeed {
         self.nodes.keys()
     }
 
-    /// Forgets a node.
+    /// Removes a node.
     pub fn remove(&mut self, node: &str) {
         for key in self
             .nodes
@@ -153,6 +152,7 @@ impl NodeFeed {
         if position == view.revision() {
             return (news, false);
         }
+        // Pods come last, so that an agent already has the objects that a pod references.
         for resource in [
             NODES,
             SERVICES,
@@ -268,8 +268,8 @@ impl NodeFeed {
             }
             let last = pod.as_ref().clone().at(change.revision);
             news.push((before.clone(), WatchEvent::Deleted(Arc::new(last))));
-            // The node hears no more of these claims, and a later pod must not mount from a stale
-            // copy.
+            // The node gets no more updates for these claims, and a later pod must not mount from a
+            // stale copy.
             for key in unused
                 .iter()
                 .filter(|key| key.resource == PERSISTENT_VOLUME_CLAIMS)
@@ -304,7 +304,8 @@ impl Interests {
         new
     }
 
-    /// Forgets a pod and returns the objects that no pod of the node names any more.
+    /// Removes a pod's references and returns the objects that no pod of the node references
+    /// anymore.
     fn remove(&mut self, pod: &ObjectKey) -> Vec<ObjectKey> {
         let mut unused = Vec::new();
         for key in self.by_pod.remove(pod).into_iter().flatten() {
@@ -320,7 +321,7 @@ impl Interests {
     }
 }
 
-/// The object of a key, after its volumes if it is a claim.
+/// Returns the object for a key, preceded by its volumes if it is a claim.
 pub(crate) fn with_volumes<'a>(
     view: &'a View,
     key: &ObjectKey,

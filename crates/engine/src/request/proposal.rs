@@ -11,16 +11,17 @@ use coracle_store::{Applied, Refused, Transaction};
 use super::wait::{Interrupted, Wait, Waited, refused, unavailable};
 use crate::{ProposalOutcome, Published};
 
-/// How long a proposal may take before the client is told that its outcome is not known.
+/// How long a proposal may take before the client is told that its outcome is unknown.
 pub(super) const PROPOSAL_WAIT: Duration = Duration::from_secs(30);
-/// How many leaders a transaction is offered to, when those before are certain not to have it.
+/// The maximum number of leaders that a transaction is offered to. It moves on only if the previous
+/// leader certainly does not have it.
 pub(super) const LEADERS_TRIED_MAX: usize = 5;
 
-/// The next wait, or the end: the result of apply, or the answer to give without one.
+/// Either the next wait, or the final result: the store's verdict, or an error status if there is
+/// none.
 pub(super) type Step = ControlFlow<Result<Result<Applied, Refused>, Status>, Wait>;
 
-/// A transaction under way. Its steps are a [`Wait`], or the end: the result of apply, or the
-/// answer to give without one.
+/// A transaction in flight. Each step yields a [`Wait`] or the final result.
 #[derive(Debug)]
 pub struct Proposal {
     /// A copy for the next leader.
@@ -41,30 +42,31 @@ impl Proposal {
         (proposal, step)
     }
 
-    /// Submits a transaction, and again after a change of the leader. Without a leader, the writer
-    /// waits like a reader.
+    /// Submits a transaction, and resubmits it after a change of leader. While there is no leader,
+    /// it waits at the read barrier.
     pub fn retrying(
         member: &impl Published,
         now: Instant,
         transaction: Transaction,
     ) -> (Self, Step) {
-        // A controller's transaction ends with its term, and a sole member has no other leader.
+        // A controller's transaction expires with its term, and a sole member has no other leader.
         let retry = (transaction.term.is_none() && member.readiness().needs_barrier())
             .then(|| transaction.clone());
         let (proposal, step) = Self::once(member, now, transaction);
         (Self { retry, ..proposal }, step)
     }
 
-    /// Takes the result of the last wait.
+    /// Resumes the proposal with the result of the last wait.
     ///
     /// # Panics
     ///
-    /// With a result that the last step did not ask for: that is a defect of the driver.
+    /// Panics on a result that the last step did not ask for, which is a bug in the driver.
     pub fn resume(&mut self, member: &impl Published, waited: Waited) -> Step {
         match (waited, &self.retry) {
             (Waited::Submitted(Ok(ProposalOutcome::NotLeader)), Some(_))
                 if self.leaders_tried < LEADERS_TRIED_MAX =>
             {
+                // The read barrier completes once there is a new leader to retry with.
                 ControlFlow::Continue(Wait::Read)
             }
             (Waited::Submitted(outcome), _) => ControlFlow::Break(result(member, outcome)),
@@ -75,7 +77,7 @@ impl Proposal {
     }
 
     fn submit(&mut self, member: &impl Published, transaction: Transaction) -> Step {
-        // A refused write must not take effect later.
+        // Fail before submitting, so that a rejected write cannot take effect later.
         if let Some(loss) = member.quorum_loss() {
             return ControlFlow::Break(Err(refused(&loss)));
         }
@@ -87,7 +89,7 @@ impl Proposal {
     }
 }
 
-/// The result of apply, or the answer to give without one.
+/// Converts an outcome to the store's verdict, or to an error status if there is none.
 pub(super) fn result(
     member: &impl Published,
     outcome: Result<ProposalOutcome, Interrupted>,

@@ -1,4 +1,4 @@
-//! Tests of the handler's decisions, against a member whose state stands still.
+//! Tests the handler's decisions against a member whose state never changes.
 
 use coracle_api::UserInfo;
 use coracle_raft::Membership;

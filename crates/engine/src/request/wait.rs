@@ -1,4 +1,4 @@
-//! What a request waits for, how a wait ends, and what the client hears when it ends badly.
+//! The waits of a request, their results, and the errors that clients get when a wait fails.
 
 use coracle_api::{Reason, Revision, Status, StatusDetails};
 use coracle_apiserver::WebhookOutcome;
@@ -7,32 +7,29 @@ use coracle_store::Transaction;
 
 use crate::{ProposalOutcome, QuorumLoss};
 
-/// A wait for the member. A loss of the quorum interrupts every wait but that for a revision.
+/// A wait for the member. Losing the quorum interrupts every wait except that for a revision.
 #[derive(Debug)]
 pub enum Wait {
-    /// Give [`crate::Input::Read`], and resume with [`Waited::Read`]. The control plane bounds this
-    /// wait.
+    /// Send [`crate::Input::Read`], and resume with [`Waited::Read`]. The control plane times out
+    /// this wait.
     Read,
-    /// Give [`crate::Input::Submit`], and resume with [`Waited::Submitted`].
+    /// Send [`crate::Input::Submit`], and resume with [`Waited::Submitted`].
     Submit {
-        /// The transaction.
         transaction: Transaction,
-        /// When the wait ends as [`Interrupted::TimedOut`].
+        /// The deadline, after which the wait fails with [`Interrupted::TimedOut`].
         until: Instant,
     },
     /// Submit all before waiting for the first, so that they share entries and their fsync. Resume
     /// with [`Waited::SubmittedAll`].
     SubmitAll {
-        /// The transactions.
         transactions: Vec<Transaction>,
-        /// When the waits end as [`Interrupted::TimedOut`].
+        /// The deadline, after which the waits fail with [`Interrupted::TimedOut`].
         until: Instant,
     },
     /// Wait until the published view has a revision, and resume with [`Waited::Revision`].
     Revision {
-        /// The revision.
         revision: Revision,
-        /// When the wait ends without it.
+        /// The deadline.
         until: Instant,
     },
 }
@@ -40,19 +37,19 @@ pub enum Wait {
 /// The result of a wait or a callout.
 #[derive(Debug)]
 pub enum Waited {
-    /// The end of [`Wait::Read`]. [`crate::Output::Unreadable`] counts as
+    /// The result of [`Wait::Read`]. [`crate::Output::Unreadable`] counts as
     /// [`Interrupted::TimedOut`].
     Read(Result<(), Interrupted>),
-    /// The end of [`Wait::Submit`].
+    /// The result of [`Wait::Submit`].
     Submitted(Result<ProposalOutcome, Interrupted>),
-    /// The end of [`Wait::SubmitAll`], in the order of its transactions.
+    /// The results of [`Wait::SubmitAll`], in the order of its transactions.
     SubmittedAll(Vec<Result<ProposalOutcome, Interrupted>>),
-    /// The end of [`Wait::Revision`].
+    /// The result of [`Wait::Revision`].
     Revision {
         /// Whether the view has the revision.
         reached: bool,
     },
-    /// The result of a callout that is no webhook.
+    /// The result of a callout other than a webhook.
     Called(Result<serde_json::Value, Status>),
     /// The outcome of each webhook call, in their order.
     Webhooks(Vec<WebhookOutcome>),
@@ -63,16 +60,16 @@ pub enum Waited {
 pub enum Interrupted {
     /// The time ran out.
     TimedOut,
-    /// The member reaches no majority.
+    /// The member cannot reach a majority.
     QuorumLost(QuorumLoss),
-    /// The member stops, and the control plane never got the input.
+    /// The member is stopping, and the control plane never got the input.
     Closed,
     /// The member stopped while the control plane held the input.
     Stopped,
 }
 
 impl Interrupted {
-    /// The answer to a request that has submitted nothing.
+    /// The response to a request that has not submitted anything.
     pub fn read_status(&self) -> Status {
         match self {
             Self::TimedOut => {
@@ -83,8 +80,8 @@ impl Interrupted {
         }
     }
 
-    /// The answer to a submitted write. Only 504 leaves open that it takes effect: the other
-    /// members may still commit it.
+    /// The response to a submitted write. Only a 504 means that the write may still take effect,
+    /// because the other members may commit it.
     pub(super) fn write_status(&self) -> Status {
         match self {
             Self::TimedOut | Self::Closed => self.read_status(),
@@ -109,8 +106,8 @@ pub fn unavailable(message: &str) -> Status {
     status
 }
 
-/// The refusal of a member without a majority. It has no `Retry-After`: clients that repeat a
-/// request for that reason would keep their users waiting.
+/// The error of a member without a majority. It has no `Retry-After`, because clients that retried
+/// would keep their users waiting.
 pub(super) fn refused(loss: &QuorumLoss) -> Status {
     let message = format!(
         "{loss}; until then this member changes nothing, and shows its last state to kubectl alone"

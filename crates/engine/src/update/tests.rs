@@ -1,4 +1,4 @@
-//! Tests of the retry loop, against a member whose state stands still.
+//! Tests the retry loop against a member whose state never changes.
 
 use std::convert::Infallible;
 

@@ -1,5 +1,5 @@
-//! A full member selects the objects for a worker. A kubelet, kube-proxy and a network plugin read
-//! the same kinds.
+//! Selects the objects that a full member sends to a worker. They are the same kinds that a
+//! kubelet, kube-proxy and a network plugin read.
 //!
 //! No field that a worker can write takes part in the selection.
 
@@ -33,8 +33,8 @@ use crate::node_set::node_feed::{references, with_volumes};
 use crate::{MEMBERS, MemberRecord, Wants, cluster_record};
 
 pub(super) const NODE_NAME: &str = "spec.nodeName";
-/// The attribute of a ServiceAccount on a worker that lists its permitted interfaces, because a
-/// worker sees no roles.
+/// The attribute that lists a ServiceAccount's permitted interfaces on a worker, which cannot see
+/// roles.
 const GRANTED: &str = "grantedInterfaces";
 
 /// The resources that every worker sees.
@@ -46,10 +46,11 @@ const SHARED: [GroupResource; 6] = [
     SERVICES,
     SETTINGS,
 ];
-/// Busy resources that cannot change the selection.
+/// Frequently changing resources that cannot affect the selection.
 const IGNORED: [GroupResource; 3] = [EVENTS, KEY_VALUES, LEASES];
 
-/// Annotations are left out, because `kubectl apply` keeps the whole manifest in one.
+/// The metadata that a worker gets. Most annotations are left out, because `kubectl apply` stores
+/// the whole manifest in one.
 const METADATA: Fields = Only(&[
     (
         "annotations",
@@ -91,7 +92,7 @@ const TEMPLATE: Fields = Only(&[
     ("metadata", Only(&[("labels", All)])),
     ("spec", Only(&[("nodeName", All), ("schedulerName", All)])),
 ]);
-/// The fields of a workload for key-value scopes, misplaced pods and starts from zero.
+/// The workload fields needed for key-value scopes, misplaced pods and scaling from zero.
 const WORKLOAD: Fields = Only(&[
     ("metadata", METADATA),
     ("spec", Only(&[("replicas", All), ("template", TEMPLATE)])),
@@ -113,7 +114,7 @@ pub struct Feed {
     sent: BTreeMap<ObjectKey, Revision>,
     /// The sent value of [`GRANTED`] of each ServiceAccount.
     grants: BTreeMap<ObjectKey, String>,
-    /// [`needs_of`] each pod of the worker, at a revision of the pod.
+    /// The cached [`needs_of`] for each of the worker's pods, with the pod's revision.
     needs: BTreeMap<ObjectKey, (Revision, BTreeSet<ObjectKey>)>,
 }
 
@@ -130,8 +131,8 @@ impl Feed {
         }
     }
 
-    /// The changes since the last call, or all objects at the first. The time grows with the number
-    /// of selected objects.
+    /// Returns the changes since the last call, or all objects on the first call. The cost grows
+    /// with the number of selected objects.
     pub fn poll(&mut self, options: &ServerOptions, view: &View) -> Vec<Item> {
         let position = self.position.replace(view.revision());
         if position.is_some_and(|position| {
@@ -283,7 +284,7 @@ pub fn is_granted(view: &View, pod: &Uid, interface: &str) -> bool {
     })
 }
 
-/// The Secrets that a worker's node has at present.
+/// Returns the Secrets that a worker's node currently has.
 pub fn secrets_of(view: &View, node: &str) -> BTreeSet<ObjectKey> {
     let needs = view
         .indexed(&PODS, NODE_NAME, node)
@@ -300,7 +301,7 @@ pub(super) fn needs_of(pod: &Object) -> BTreeSet<ObjectKey> {
     let annotation = |name: &str| value["metadata"]["annotations"][name].as_str();
     let mut needs = references(namespace, &value);
     needs.extend(storage::claims_of(pod));
-    // A guest's TLS trusts the cluster's authority, also without a token's volume.
+    // A guest's TLS trusts the cluster's CA, even if the pod has no token volume.
     needs.insert(ObjectKey::new(CONFIG_MAPS, namespace, "kube-root-ca.crt"));
     needs.extend(
         annotation(AUTHORITIES)
@@ -338,7 +339,7 @@ pub(super) fn account_of(pod: &Object) -> ObjectKey {
     )
 }
 
-/// Whether a node has a volume, gets it, or must still remove its former folder.
+/// Whether a node has a volume, is receiving it, or must still remove its former directory.
 fn has_part_in(view: &View, volume: &Arc<Object>, node: &str) -> bool {
     volume.attribute(attribute::NODE) == node
         || view.decode::<Value>(volume).is_some_and(|value| {

@@ -1,5 +1,5 @@
-//! The worker's side of the stream of objects: which full member it follows, and its copy of what
-//! that member sends.
+//! The worker's side of the object stream: which full member it follows, and its copy of the
+//! objects that member sends.
 //!
 //! The driver repeats these steps, and waits [`RETRY_WAIT`] after each round:
 //!
@@ -26,9 +26,10 @@ use crate::{MEMBERS, QuorumLoss, has_state};
 pub const SILENCE_MAX: Duration = Duration::from_secs(6);
 /// The pause between two attempts to follow a member.
 pub const RETRY_WAIT: Duration = Duration::from_millis(200);
-/// How long the worker looks for a full member before its calls fail at once.
+/// How long the worker looks for a full member before its calls start to fail immediately.
 const SEARCH_WAIT: Duration = Duration::from_secs(3);
-/// The bytes of the watch window and of the typed cache. No client watches a worker.
+/// The size of the watch window and of the typed cache. It is small because no client watches a
+/// worker.
 const KEPT_BYTES_MAX: usize = 8 << 20;
 
 /// The objects that a worker keeps on its disk, for a start without the cluster.
@@ -48,7 +49,7 @@ impl SavedObjects {
     }
 }
 
-/// What a worker knows about the full members at this moment.
+/// A worker's current knowledge of the full members.
 #[derive(Clone, Copy, Debug)]
 pub struct Links<'a> {
     /// The worker's roster.
@@ -95,7 +96,8 @@ pub struct Mirror {
 }
 
 impl Mirror {
-    /// The mirror of a starting worker. Without saved objects it only waits longer for its pods.
+    /// Creates the mirror of a starting worker. Without saved objects, it merely waits longer for
+    /// its pods.
     pub fn new(now: Now, id: MemberId, saved: Option<SavedObjects>, upstreams: Upstreams) -> Self {
         let mut store = Store::new(StoreOptions {
             window_bytes: KEPT_BYTES_MAX,
@@ -124,7 +126,8 @@ impl Mirror {
         self.store.view()
     }
 
-    /// What the driver saves after [`Self::confirm_majority`] has found a recovered member.
+    /// The state that the driver saves after [`Self::confirm_majority`] has found a recovered
+    /// member.
     pub fn upstreams(&self) -> &Upstreams {
         &self.upstreams
     }
@@ -166,14 +169,14 @@ impl Mirror {
     }
 
     /// Records that the worker's cluster has a majority, which every batch proves. Returns the
-    /// members that the worker now knows to have been recovered beside that majority.
+    /// members newly known to have been recovered while that majority still existed.
     pub fn confirm_majority(&mut self, links: Links<'_>) -> Vec<MemberId> {
         let members: Vec<MemberId> = links.roster.full_members().collect();
         let reached = self.reached(links);
         self.upstreams.confirm_majority(&members, &reached)
     }
 
-    /// Takes note that the stream has failed, or could not be opened.
+    /// Records that the stream has failed, or could not be opened.
     pub fn stream_ended(&mut self, now: Instant) {
         self.items.clear();
         if std::mem::take(&mut self.is_following) {
@@ -181,13 +184,13 @@ impl Mirror {
         }
     }
 
-    /// Why the worker's calls fail at once, between two streams. `None` while its search is short.
+    /// Returns the error for the worker's calls between two streams, or `None` early in the search.
     pub fn quorum_loss(&self, now: Instant, roster: &Roster) -> Option<QuorumLoss> {
         if now.saturating_since(self.heard) < SEARCH_WAIT {
             return None;
         }
         let mut silent: Vec<MemberId> = roster.full_members().collect();
-        // If every member is connected and none sends objects, all of them are to blame.
+        // If every member is connected and none sends objects, report them all.
         if self.candidates.len() != silent.len() {
             silent.retain(|id| !self.candidates.contains(id));
         }

@@ -1,5 +1,5 @@
-//! What a worker may write and fetch. Each rule lists the permitted fields, so a new field of the
-//! API is refused.
+//! Restricts what a worker may write and fetch. Each rule lists the permitted fields, so new API
+//! fields are rejected by default.
 //!
 //! The rules are stricter than Kubernetes' `NodeRestriction`, because a pod's annotations name
 //! Secrets here.
@@ -41,7 +41,7 @@ const CHECKSUM_BYTES_MAX: usize = 200;
 pub struct Permitted {
     /// The request, with the user that it runs as.
     pub request: Request,
-    /// Whether the worker may read the object in the answer.
+    /// Whether the worker may read the object in the response.
     pub shows_answer: bool,
 }
 
@@ -57,7 +57,8 @@ pub fn check_request(
     call: &ApiCall,
 ) -> Result<Permitted, Status> {
     let refused = || forbidden(node, &format!("{} {:?} in this way", call.verb, call.path));
-    // The API server must read the same path as these rules.
+    // Allow only plain characters, so that the API server cannot parse the path differently than
+    // these rules.
     let is_plain = call
         .path
         .bytes()
@@ -65,8 +66,8 @@ pub fn check_request(
     let method = call.method().filter(|_| is_plain).ok_or_else(refused)?;
     let mut body: Value = serde_json::from_slice(&call.body).map_err(|_| refused())?;
     let mut request = Request::new(method, &call.path, UserInfo::node(node));
-    // A kubelet has no right to volumes, Deployments and the pods of other nodes. These rules alone
-    // decide about them.
+    // A kubelet has no permissions for volumes, Deployments or other nodes' pods. Such requests run
+    // as an admin, so these rules are their only check.
     let controller = UserInfo::admin(&format!("system:coracle:worker:{node}"));
     let mut shows_answer = true;
     let (is_allowed, content_type) =
@@ -151,6 +152,7 @@ pub fn check_request(
             (Method::Post, ["", "api", "v1", "namespaces", _, "events"]) => {
                 let is_event = has_only(&body["metadata"], &["name", "namespace"])
                     && body["source"].is_object();
+                // Overwrite the host, so that a worker cannot report Events as another node.
                 if is_event {
                     body["source"]["host"] = node.into();
                 }
@@ -226,7 +228,8 @@ fn find<'a>(view: &'a View, key: &ObjectKey) -> Result<&'a Arc<Object>, Status> 
         .ok_or_else(|| Status::failure(404, Some(Reason::NotFound), format!("{key} is not found")))
 }
 
-/// The pod that a write names. The uid keeps the write from a successor on another node.
+/// Looks up the pod that a write names. The UID check keeps the write away from a successor on
+/// another node.
 fn pod<'a>(
     view: &'a View,
     namespace: &str,
@@ -250,7 +253,7 @@ fn has_only(value: &Value, fields: &[&str]) -> bool {
 }
 
 fn is_registration(ranges: &Ranges, node: &str, body: &Value) -> bool {
-    // The pods of a range outside the cluster's would get the traffic for other hosts.
+    // Pods in a range outside the cluster's would capture traffic meant for other hosts.
     let is_inside = |range: &Value| {
         let (network, prefix) = range
             .as_str()
@@ -315,7 +318,7 @@ fn is_projected(pod: &Object, asked: &Value) -> bool {
         })
 }
 
-/// The order that brings a volume to a node.
+/// Returns the pending move of a volume to this node.
 fn move_to(node: &str, volume: &Object) -> Option<Move> {
     PersistentVolume(&volume.value(None))
         .pending_move()
@@ -332,8 +335,8 @@ fn must_follow_volume(view: &View, node: &str, pod: &Object) -> bool {
         && storage::claims_of(pod).any(|claim| with_volumes(view, &claim).any(is_here))
 }
 
-/// Whether a patch is one of the controllers of folders and moves, and its content type. It ties
-/// the patch to the checked revision.
+/// Checks that a patch is one that the volume directory or move controller would make. Returns the
+/// verdict and the content type, and pins the patch to the checked revision.
 fn check_volume(
     node: &str,
     volume: &Object,
@@ -354,6 +357,8 @@ fn check_volume(
                 && has_only(body, &["status"])
                 && has_only(&body["status"], &["reason", "message"])
         }
+        // A move may only complete, fail, or clean up on the former node. A worker cannot start
+        // one.
         [] if is_move => {
             let here = json!({"csi": {"volumeAttributes": {"node": node}}, "nodeAffinity": storage::affinity_to(node)});
             let ends_order = |order: Move| match body.get("spec") {
@@ -425,8 +430,8 @@ pub fn receives_volume(view: &View, node: &str, name: &str) -> bool {
 
 /// Whether a worker may connect to a port of another node's pod, for a client at `from`.
 ///
-/// A loopback client would get inside the pod. The ports of a pod in the host's network are the
-/// machine's, so a Service must name them.
+/// A loopback client is rejected, because it would appear to come from inside the pod. A
+/// host-network pod shares the machine's ports, so a Service must publish the port.
 pub fn may_dial(view: &View, (uid, port): (&Uid, u16), from: Option<SocketAddr>) -> bool {
     let Some(pod) = view.by_uid(uid) else {
         return false;

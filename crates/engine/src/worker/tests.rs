@@ -65,7 +65,7 @@ impl State {
             .unwrap();
     }
 
-    /// The uid is the name, unless the value has one.
+    /// Stores an object. Its UID defaults to its name.
     fn put(
         &mut self,
         resource: GroupResource,
@@ -104,7 +104,8 @@ impl State {
             .map_err(|status| status.code)
     }
 
-    /// Checks that a write passes, and that each change of it at a path of fields is refused.
+    /// Checks that a write is allowed, and that each listed change to one of its fields is
+    /// rejected.
     #[track_caller]
     fn permits_only(&self, method: Method, path: &str, body: &Value, changes: &[(&str, Value)]) {
         self.check(method, path, body.clone()).unwrap();

@@ -17,7 +17,7 @@ const INCARNATION_WAIT: Duration = Duration::from_secs(20);
 #[derive(Clone, Debug)]
 pub(super) struct Reached {
     pub(super) id: MemberId,
-    /// Its incarnation, if that differs from the incarnation of the worker's objects.
+    /// The member's incarnation, if it differs from that of the worker's objects.
     pub(super) other_incarnation: Option<String>,
 }
 
@@ -31,7 +31,7 @@ pub(super) struct Choice {
     pub(super) rejected: Vec<MemberId>,
 }
 
-/// What a worker remembers about recovered members. It keeps this on its disk.
+/// A worker's record of recovered members, which it keeps on disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 pub struct Upstreams {
     /// The incarnations that existed while the worker's own cluster had a majority. That majority
@@ -40,8 +40,8 @@ pub struct Upstreams {
 }
 
 impl Upstreams {
-    /// Notes that the worker's own cluster has a majority and these full `members`. Returns the
-    /// recovered members that are news.
+    /// Records that the worker's own cluster has a majority and these full `members`. Returns the
+    /// newly seen recovered members.
     pub(super) fn confirm_majority(
         &mut self,
         members: &[MemberId],
@@ -62,8 +62,8 @@ impl Upstreams {
 
     /// Chooses among the connected members, after `silence` without objects.
     ///
-    /// The change to another incarnation is permanent. So it waits while any member of the worker's
-    /// own one answers, even without a majority.
+    /// Switching to another incarnation is permanent, so the worker waits while any member of its
+    /// own incarnation responds, even without a majority.
     pub(super) fn choose(&self, reached: &[Reached], silence: Duration) -> Choice {
         let is_alone = reached
             .iter()

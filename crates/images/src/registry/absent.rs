@@ -1,5 +1,5 @@
-//! Stands in for the registry client in a build without the feature `registry`. Every pull fails
-//! with an error that names the feature.
+//! A stub for the registry client in builds without the `registry` feature. Every pull fails with
+//! an error that names the feature.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -11,12 +11,12 @@ use futures_util::future::{BoxFuture, ready};
 use super::Registries;
 use crate::store::{Image, ImageStore};
 
-/// Refuses to fetch images, because this build lacks the feature `registry`.
+/// A fetcher that always fails, because this build lacks the `registry` feature.
 #[derive(Debug)]
 pub struct Fetcher(());
 
 impl Fetcher {
-    /// Takes the arguments of the real client.
+    /// Accepts and ignores the arguments of the real client.
     pub fn new(_registries: Registries, _dir: PathBuf) -> Self {
         Self(())
     }

@@ -1,5 +1,5 @@
-//! Reads a WebAssembly image from a tar archive in the OCI image layout, as skopeo's `oci-archive`
-//! and `docker save` write it.
+//! Reads a WebAssembly image from a tar archive in the OCI image layout, as written by skopeo's
+//! `oci-archive` and `docker save`.
 
 use std::collections::BTreeMap;
 use std::io::{Cursor, Write as _};
@@ -13,11 +13,11 @@ use super::unpack::Tree;
 use crate::digest::digest;
 use crate::files::{ImageConfig, Unpacked};
 
-/// The most entries of an archive that are read.
+/// The maximum number of entries read from an archive.
 const ENTRIES_MAX: usize = 4_096;
 
-/// Whether a file is an uncompressed tar archive in the OCI image layout, with one image, and that
-/// is WebAssembly.
+/// Returns whether `bytes` are an uncompressed tar archive in the OCI image layout that holds a
+/// WebAssembly image.
 pub fn is_wasm_archive(bytes: &[u8]) -> bool {
     Archive::open(bytes).is_some()
 }
@@ -26,18 +26,19 @@ pub fn is_wasm_archive(bytes: &[u8]) -> bool {
 pub(crate) struct Archive<'a> {
     entries: BTreeMap<String, &'a [u8]>,
     layers: Vec<OciDescriptor>,
-    /// `None`: the only layer is the program.
+    /// `None` if the only layer is the program itself.
     config: Option<ImageConfig>,
     application: Option<Described>,
 }
 
 impl<'a> Archive<'a> {
-    /// `None`: the file is something else, perhaps an archive for Docker.
+    /// Parses an archive. Returns `None` for anything else, such as an archive of a Docker image.
     pub(crate) fn open(bytes: &'a [u8]) -> Option<Self> {
+        // A tar header has its magic string at offset 257.
         bytes.get(257..262).filter(|magic| magic == b"ustar")?;
         let mut entries = BTreeMap::new();
-        // The layout's names are short. Raw entries keep the library from reading a long one into
-        // memory.
+        // The OCI layout only uses short names. Raw mode stops the tar crate from reading an
+        // arbitrarily long name into memory.
         for entry in tar::Archive::new(Cursor::new(bytes))
             .entries_with_seek()
             .ok()?
@@ -77,6 +78,7 @@ impl<'a> Archive<'a> {
         )
         .ok()?;
         let mut manifest = chosen(&index)?;
+        // `index.json` may point to a multi-platform index. Only one such level is followed.
         if let OciManifest::ImageIndex(inner) = &manifest {
             manifest = chosen(inner)?;
         }
@@ -111,8 +113,8 @@ impl<'a> Archive<'a> {
             .ok_or_else(|| format!("its blob {name} is missing or damaged"))
     }
 
-    /// The program, and the config and files of an image that has some. They are unpacked below
-    /// `dir`. The error begins with "it".
+    /// Returns the program, along with the config and files if the image has any. The files are
+    /// unpacked under `dir`. The error is a sentence that starts with "it".
     pub(crate) fn unpack(
         self,
         dir: &Path,

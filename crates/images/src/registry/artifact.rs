@@ -1,5 +1,5 @@
-//! Classifies a manifest. It describes a WebAssembly artifact (CNCF, older, or plain files), an
-//! application, an image for WASI, or none of these. It reads values; it fetches nothing.
+//! Classifies a manifest as a WebAssembly artifact (CNCF, legacy or plain files), an application, a
+//! WASI image, or none of these. This module does no I/O.
 
 use std::collections::BTreeMap;
 
@@ -11,33 +11,35 @@ use super::manifest::{IndexEntry, OciDescriptor, OciImageIndex, OciImageManifest
 use super::unpack::{is_plain_file, title};
 use crate::files::{ImageConfig, has_wasm_extension};
 
-/// The configs of WebAssembly artifacts: the CNCF's, and that of wasm-to-oci and krustlet.
+/// The config media types of WebAssembly artifacts: the CNCF's, and the one used by wasm-to-oci and
+/// Krustlet.
 const WASM_CONFIGS: [&str; 2] = [
     "application/vnd.wasm.config.v0+json",
     "application/vnd.wasm.config.v1+json",
 ];
-/// Layers that are a module or a component as it is.
+/// The media types of layers that hold a bare module or component.
 const WASM_LAYERS: [&str; 4] = [
     "application/wasm",
     "application/vnd.wasm.content.layer.v1+wasm",
     "application/vnd.module.wasm.content.layer.v1+wasm",
     "application/vnd.bytecodealliance.wasm.component.layer.v0+wasm",
 ];
-/// The end of the media type of an application's description.
+/// The media type suffix of an application's description.
 const DESCRIPTION: &str = "+config";
 /// The operating systems of WebAssembly images.
 const WASI: [&str; 4] = ["wasi", "wasip1", "wasip2", "wasip3"];
-/// The annotation of `crun` and `buildah` for an image of another platform that holds a module.
+/// The annotation that `crun` and `buildah` use to mark an image of another platform as holding a
+/// module.
 const COMPAT_ANNOTATION: &str = "module.wasm.image/variant";
-/// The most layers of an image that are looked through.
+/// The maximum number of layers in a WebAssembly image with a file system.
 const LAYERS_MAX: usize = 32;
 
-/// Why an image is not run: it is of another kind, or of none.
+/// The reason why this runtime cannot run an image.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Refusal {
-    /// The runtime that can run it, if any.
+    /// The runtime that could run the image, if any.
     pub(super) kind: Option<RuntimeKind>,
-    /// The reason, in a sentence that begins with "it".
+    /// The reason, as a sentence that starts with "it".
     pub(super) why: String,
 }
 
@@ -46,16 +48,17 @@ pub(super) struct Refusal {
 pub(super) enum Plan {
     /// This layer is the module.
     Layer(OciDescriptor),
-    /// The layers are named files and folders, and at least one is a module.
+    /// The layers are named files and directories, and at least one is a module.
     Files,
-    /// One layer describes an application, and names the others by their digests. At least one of
-    /// those is a program.
+    /// One layer describes an application and refers to the others by digest. At least one of them
+    /// is a program.
     Application(Described),
-    /// The layers are a file system. The config says which file is the module, if it is one.
+    /// The layers form a file system, and the config says which file is the module. `marked` is set
+    /// if the manifest has the compatibility annotation.
     Config { marked: bool },
 }
 
-/// The layers of an application that the store knows.
+/// The layers of an application that the store keeps track of.
 #[derive(Clone, Debug)]
 pub(crate) struct Described {
     pub(crate) description: OciDescriptor,
@@ -78,7 +81,7 @@ fn container(platforms: &str) -> Refusal {
     }
 }
 
-/// Which of several images is the WebAssembly one.
+/// Returns the digest of the WebAssembly image in an index.
 pub(super) fn choose(index: &OciImageIndex) -> Result<String, Refusal> {
     let platform = |entry: &IndexEntry| {
         let platform = entry.platform.as_ref()?;
@@ -92,6 +95,7 @@ pub(super) fn choose(index: &OciImageIndex) -> Result<String, Refusal> {
     if let Some(entry) = found {
         return Ok(entry.digest.clone());
     }
+    // An index with a single entry need not name a platform. The manifest is checked later.
     if let [only] = index.manifests.as_slice()
         && only.platform.is_none()
     {
@@ -112,8 +116,8 @@ pub(super) fn choose(index: &OciImageIndex) -> Result<String, Refusal> {
     Err(container(&platforms.join(", ")))
 }
 
-/// The same for an image volume. A guest runs none of its files, so the first image for Linux will
-/// do.
+/// Like [`choose`], but for an image volume. Its files are never run, so the first Linux image is
+/// an acceptable fallback.
 pub(super) fn choose_for_files(index: &OciImageIndex) -> Result<String, Refusal> {
     let mut entries = index.manifests.iter();
     let linux = entries.find(|entry| {
@@ -125,7 +129,7 @@ pub(super) fn choose_for_files(index: &OciImageIndex) -> Result<String, Refusal>
     choose(index).or_else(|refusal| linux.map(|entry| entry.digest.clone()).ok_or(refusal))
 }
 
-/// What to fetch of an image.
+/// Decides which parts of an image to fetch.
 pub(super) fn plan(manifest: &OciImageManifest) -> Result<Plan, Refusal> {
     let config = manifest.config.media_type.as_str();
     let layers = manifest.layers.as_slice();
@@ -158,7 +162,7 @@ pub(super) fn plan(manifest: &OciImageManifest) -> Result<Plan, Refusal> {
     }
     let is_image =
         config.ends_with("image.config.v1+json") || config.ends_with("container.image.v1+json");
-    // `oras push` gives its files no media type of their own, only names.
+    // `oras push` identifies its files only by name, not by media type.
     let is_named_wasm = |layer| {
         is_plain_file(layer) && title(layer).is_some_and(|name| has_wasm_extension(name.as_ref()))
     };
@@ -201,9 +205,9 @@ pub(super) fn plan(manifest: &OciImageManifest) -> Result<Plan, Refusal> {
     Ok(Plan::Config { marked })
 }
 
-/// Whether the config of a WebAssembly artifact is for this machine.
+/// Checks that an artifact's config targets WebAssembly and WASI.
 pub(super) fn check_artifact(config: &[u8]) -> Result<(), Refusal> {
-    // An older format has an empty one.
+    // The legacy format has an empty config.
     let Ok(config) = serde_json::from_slice::<Value>(config) else {
         return Ok(());
     };
@@ -224,7 +228,7 @@ pub(super) fn check_artifact(config: &[u8]) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// How an image with a file system is run.
+/// Parses the command and environment from the config of an image that has a file system.
 pub(super) fn entry(config: &[u8], marked: bool) -> Result<ImageConfig, Refusal> {
     let value: Value = serde_json::from_slice(config)
         .map_err(|error| refuse(format!("its config cannot be read: {error}")))?;

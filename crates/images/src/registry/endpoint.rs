@@ -1,26 +1,26 @@
-//! The servers of registries and mirrors, as `registries.yaml` writes them.
+//! Registry and mirror endpoints, in the syntax of `registries.yaml`.
 
 use std::net::IpAddr;
 use std::str::FromStr;
 
 use url::Url;
 
-/// Where a registry's API begins.
+/// The default base path of the registry API.
 const DEFAULT_PATH: &str = "/v2";
-/// The name of Docker Hub in the names of images.
+/// Docker Hub's name in image references.
 const DOCKER_HUB: &str = "docker.io";
-/// The server behind that name.
+/// The host that actually serves Docker Hub.
 const DOCKER_HUB_SERVER: &str = "registry-1.docker.io";
 
-/// A server that a pull tries.
+/// A server to pull images from.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Endpoint {
-    /// Whether by plain HTTP.
+    /// Whether to use plain HTTP.
     pub http: bool,
     /// Host and port.
     pub host: String,
-    /// The path before the repository's name, without a slash at its end. It is `/v2`, except at
-    /// servers with several registries.
+    /// The path that precedes the repository name, without a trailing slash. This is `/v2` unless
+    /// the server hosts several registries.
     pub path: String,
 }
 
@@ -30,7 +30,7 @@ pub struct Endpoint {
 pub struct EndpointError;
 
 impl Endpoint {
-    /// The registry in an image's name.
+    /// Returns the default endpoint for the registry in an image name.
     pub(super) fn of_registry(registry: &str) -> Self {
         Self {
             http: is_loopback(registry),
@@ -39,7 +39,7 @@ impl Endpoint {
         }
     }
 
-    /// Whether this is the registry itself, and no mirror of it.
+    /// Returns whether this is the registry itself rather than a mirror.
     pub(super) fn is_registry(&self, registry: &str) -> bool {
         self.host == registry && self.path == DEFAULT_PATH
     }
@@ -53,15 +53,15 @@ impl Endpoint {
         }
     }
 
-    /// The URL before the repository's name.
+    /// Returns the base URL, to which the repository name is appended.
     pub(super) fn root(&self) -> String {
         let scheme = if self.http { "http" } else { "https" };
         format!("{scheme}://{}{}", self.server(), self.path)
     }
 }
 
-/// The rules are k3s'. A path replaces `/v2`. Without a scheme, only the loopback with a port other
-/// than 443 gets plain HTTP.
+/// Follows the rules of k3s. A path replaces `/v2`. Without a scheme, plain HTTP is used only for a
+/// loopback address with a port other than 443.
 impl FromStr for Endpoint {
     type Err = EndpointError;
 
@@ -87,7 +87,8 @@ impl FromStr for Endpoint {
             host: host.to_owned(),
             path: format!("/{path}"),
         };
-        // A password belongs under `configs`, where no message repeats it.
+        // Reject credentials in the URL. They belong under `configs`, which error messages never
+        // quote.
         if host.is_empty()
             || host.contains('@')
             || rest.contains(['?', '#'])

@@ -1,22 +1,22 @@
-//! A registry's failure, in one sentence.
+//! Turns registry failures into one-line messages.
 
 use coracle_outbound::{ConnectError, HandshakeError, HttpError, Response};
 use http::StatusCode;
 use serde::Deserialize;
 
-/// The most bytes of an error page that are read.
+/// The maximum number of bytes read from an error response.
 const PAGE_BYTES_MAX: usize = 64 << 10;
 
 /// Who reads a failure's message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Audience {
-    /// Whoever may read the pod and its Events.
+    /// Anyone who may read the pod and its Events.
     Tenant,
-    /// The machine's user.
+    /// The user of this machine.
     Administrator,
 }
 
-/// The errors of the distribution specification.
+/// An error response, as defined by the OCI distribution specification.
 #[derive(Debug, Default, Deserialize)]
 struct Page {
     errors: Vec<PageError>,
@@ -29,31 +29,31 @@ struct PageError {
     message: String,
 }
 
-/// Why something cannot be had of a registry.
+/// The reason why a request to a registry failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Failure {
-    /// Not as this user; perhaps as another.
+    /// Access was denied. Other credentials may work.
     Denied(String),
-    /// The registry answered, and does not have it.
+    /// The registry does not have the requested content.
     Missing(String),
-    /// The registry was unreachable, disconnected or sent an invalid answer: another place may do
-    /// better.
+    /// The registry was unreachable, disconnected or sent an invalid response. Another source may
+    /// work.
     Broken(String),
 }
 
 impl Failure {
-    /// The error's message.
     pub(super) fn why(self) -> String {
         let (Self::Denied(why) | Self::Missing(why) | Self::Broken(why)) = self;
         why
     }
 
-    /// The failure that a response reports. A tenant gets no words of a server at a restricted
-    /// address: those go to the member's log.
+    /// Converts an error response into a failure. If the server has a restricted address, its
+    /// message goes to the member's log and is hidden from tenants.
     pub(super) async fn of_response(response: Response, audience: Audience) -> Self {
         let status = response.status;
         let is_hidden = response.is_restricted && audience == Audience::Tenant;
         let host = response.url.origin().ascii_serialization();
+        // The body only adds detail, so tolerate one that is unreadable or not JSON.
         let body = response.bytes(PAGE_BYTES_MAX).await.unwrap_or_default();
         let page: Page = serde_json::from_slice(&body).unwrap_or_default();
         let mut told = if page.errors.is_empty() {
@@ -93,7 +93,7 @@ impl Failure {
     }
 }
 
-/// Adds the setting that helps, where there is one.
+/// Appends a hint about the setting that would fix the error, if there is one.
 impl From<HttpError> for Failure {
     fn from(error: HttpError) -> Self {
         let advice = match &error {
@@ -113,10 +113,10 @@ impl From<HttpError> for Failure {
     }
 }
 
-/// The longest text of a registry's own that is passed on.
+/// The maximum number of characters quoted from a registry's message.
 const TEXT_MAX: usize = 256;
 
-/// A registry's own words, as much of them as fits into a message.
+/// Shortens a registry's message to one line without control characters.
 fn brief(text: &str) -> String {
     let line: String = text
         .trim()
@@ -131,12 +131,13 @@ fn brief(text: &str) -> String {
     }
 }
 
-/// An error with its causes, in one line.
+/// Formats an error and its causes on one line.
 pub(super) fn chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut source = error.source();
     while let Some(cause) = source {
         let cause_text = cause.to_string();
+        // Some errors already include their cause in their message.
         if !text.ends_with(&cause_text) {
             text = format!("{text}: {cause_text}");
         }

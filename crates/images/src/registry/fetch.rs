@@ -1,6 +1,6 @@
 //! Fetches images: classifies an image, streams its missing parts into a file, and verifies them.
 //!
-//! It has no policy. The caller decides on pulls, retries and logins.
+//! This module has no policy. The caller decides on pulls, retries and credentials.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -26,11 +26,11 @@ use crate::digest::digest;
 use crate::files::{IMAGE_SIZE_MAX, ImageConfig, Unpacked};
 use crate::store::{Image, ImageStore};
 
-/// How many images are fetched at one time.
+/// The maximum number of concurrent pulls.
 const PULLS_MAX: usize = 4;
-/// The largest config.
+/// The size limit of an image config, in bytes.
 const CONFIG_SIZE_MAX: i64 = 1 << 20;
-/// The manifests that are understood.
+/// The supported manifest media types, as an `Accept` header.
 const MANIFESTS: &str = "application/vnd.oci.image.manifest.v1+json, application/vnd.oci.image.index.v1+json, \
     application/vnd.docker.distribution.manifest.v2+json, application/vnd.docker.distribution.manifest.list.v2+json";
 
@@ -38,14 +38,15 @@ const MANIFESTS: &str = "application/vnd.oci.image.manifest.v1+json, application
 #[derive(Debug)]
 pub struct Fetcher {
     registries: Registries,
-    /// Where files are while they come.
+    /// The directory for downloads in progress.
     dir: PathBuf,
     permits: Semaphore,
-    /// One lock for each content being fetched, so that two images download a shared content once.
+    /// One lock per content being fetched, so that images with the same content download it only
+    /// once.
     contents: Mutex<BTreeMap<String, Weak<tokio::sync::Mutex<()>>>>,
 }
 
-/// An accepted login, with the manifest that the name resolves to.
+/// The manifest that a name resolves to, and the session whose credentials were accepted.
 struct Found {
     visitor: Visitor,
     manifest: Vec<u8>,
@@ -53,8 +54,8 @@ struct Found {
 }
 
 impl Fetcher {
-    /// Fetches as the settings say, with unfinished files in this folder. The folder must be on the
-    /// file system of the store.
+    /// Creates a fetcher that keeps partial downloads in `dir`, which must be on the same file
+    /// system as the store.
     pub fn new(registries: Registries, dir: PathBuf) -> Self {
         Self {
             registries,
@@ -64,13 +65,13 @@ impl Fetcher {
         }
     }
 
-    /// Resolves the image's name at the registry, and pulls the image into the store. It asks the
-    /// registry as each of the users in turn, and last anonymously.
+    /// Resolves the image name at the registry and pulls the image into the store. Each login is
+    /// tried in turn, and anonymous access last.
     ///
     /// # Errors
     ///
-    /// When no registry has the image or lets a user in, when the image is not for a Wasm runtime,
-    /// or when the disk fails.
+    /// Fails if no registry has the image or grants access, if the image is not WebAssembly, or on
+    /// a disk error.
     pub fn fetch<'a>(
         &'a self,
         store: &'a Arc<ImageStore>,
@@ -119,13 +120,13 @@ impl Fetcher {
         })
     }
 
-    /// Makes `folder` with the files of an image, for an image volume. The folder appears whole or
-    /// not at all; the store is not involved.
+    /// Unpacks an image's files into `folder`, for an image volume. The directory appears
+    /// atomically, and the store is not involved.
     ///
     /// # Errors
     ///
-    /// When no registry gives the image, a layer is damaged or beyond the bounds, or the disk
-    /// fails.
+    /// Fails if no registry provides the image, if a layer is damaged or exceeds the limits, or on
+    /// a disk error.
     pub fn unpack<'a>(
         &'a self,
         name: &'a str,
@@ -182,7 +183,7 @@ impl Fetcher {
         Ok(tree)
     }
 
-    /// Finds the manifest that a name leads to.
+    /// Resolves an image name to its manifest.
     async fn resolve(
         &self,
         name: &str,
@@ -197,7 +198,7 @@ impl Fetcher {
                 reference.registry, reference.repository
             )),
             Failure::Missing(why) => failed(format!("{canonical}: not found: {why}")),
-            // A user without a network can import the image.
+            // Suggest an import, which works without a network.
             Failure::Broken(why) => {
                 let registry = &reference.registry;
                 let otherwise = format!("an image can be imported as well: `coracle image import {name} FILE`");
@@ -206,7 +207,7 @@ impl Fetcher {
         })
     }
 
-    /// Asks each place as each user until one has the image.
+    /// Tries each source with each login until one provides the image.
     async fn find(&self, image: &Reference, logins: &[Login]) -> Result<Found, Failure> {
         let mut failures: Vec<(String, Failure)> = Vec::new();
         for source in self.registries.sources(image) {
@@ -246,10 +247,12 @@ impl Fetcher {
                         manifest,
                     });
                 }
-                // Keep the refusal of the pod's own login, which says more than the anonymous one.
+                // Keep the first rejection. The one for the pod's own login is more useful than the
+                // anonymous one.
                 Err(failure @ (Failure::Denied(_) | Failure::Missing(_))) => {
                     _ = refused.get_or_insert(failure);
                 }
+                // Other credentials will not help if the registry itself is failing.
                 Err(failure) => return Err(failure),
             }
         }
@@ -263,7 +266,7 @@ impl Fetcher {
             contents,
             files,
         };
-        // Under another name, or the same: nothing is to be fetched.
+        // The store already has this manifest, possibly under another name.
         if let Some(image) = store.of_manifest(&found.digest) {
             let files = image.files.map(|files| Unpacked { files, tree: None });
             return Ok(fetched(image.config, Contents::Known(image.digest), files));
@@ -315,6 +318,7 @@ impl Fetcher {
     fn lock(&self, config: &str, layers: &[OciDescriptor]) -> Arc<tokio::sync::Mutex<()>> {
         let key = layers.last().map_or(config, |layer| layer.digest.as_str());
         let mut contents = self.contents.lock().unwrap_or_else(PoisonError::into_inner);
+        // Drop the locks of finished pulls, so that the map does not grow forever.
         contents.retain(|_, lock| lock.strong_count() > 0);
         if let Some(lock) = contents.get(key).and_then(Weak::upgrade) {
             return lock;
@@ -325,7 +329,7 @@ impl Fetcher {
     }
 }
 
-/// Why contents did not come.
+/// The reason why an image's contents could not be fetched.
 #[derive(Debug)]
 pub(super) enum Stopped {
     /// The contents are not runnable.
@@ -348,7 +352,8 @@ fn not_unpacked(error: std::io::Error) -> Stopped {
     Stopped::Failed(format!("its files cannot be unpacked: {error}"))
 }
 
-/// The manifest of a tag, or the verified manifest of a digest.
+/// Fetches the manifest for a tag or digest. If `version` is a digest, the manifest is verified
+/// against it.
 async fn manifest(visitor: &Visitor, version: &str) -> Result<Vec<u8>, Failure> {
     let mut request = visitor.request(Method::GET, "manifests", version)?;
     request
@@ -367,7 +372,7 @@ async fn manifest(visitor: &Visitor, version: &str) -> Result<Vec<u8>, Failure> 
     Ok(manifest)
 }
 
-/// The manifest of the one image that is meant.
+/// Returns the image manifest, using `choose` to pick one if the name resolved to an index.
 async fn image_manifest(
     found: &Found,
     choose: fn(&OciImageIndex) -> Result<String, Refusal>,
@@ -381,7 +386,7 @@ async fn image_manifest(
         OciManifest::ImageIndex(index) => index,
     };
     let chosen = choose(&index)?;
-    // Anything else would count as a tag, and would not be verified.
+    // Anything but a digest would be treated as a tag, and the manifest would not be verified.
     if !is_digest(&chosen) {
         return Err(Stopped::Failed("its index has a malformed digest".into()));
     }
@@ -410,7 +415,7 @@ fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Whether a layer may be as large as it says.
+/// Returns a layer's declared size if it is within the limit.
 pub(super) fn check_size(layer: &OciDescriptor) -> Result<u64, Stopped> {
     match u64::try_from(layer.size) {
         Ok(size) if size <= IMAGE_SIZE_MAX as u64 => Ok(size),

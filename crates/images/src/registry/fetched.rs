@@ -7,11 +7,11 @@ use crate::files::{ImageConfig, Unpacked};
 /// A fetched image, for [`ImageStore::keep`](crate::ImageStore::keep).
 #[derive(Debug)]
 pub struct Fetched {
-    /// The digest of the manifest that the name led to.
+    /// The digest of the manifest that the name resolved to.
     pub manifest: String,
-    /// The surroundings of the program.
+    /// The program's command and environment.
     pub config: ImageConfig,
-    /// The program.
+    /// The WebAssembly binary.
     pub contents: Contents,
     /// The files of an image with a file system.
     pub files: Option<Unpacked>,
@@ -20,8 +20,8 @@ pub struct Fetched {
 /// The program of a fetched image.
 #[derive(Debug)]
 pub enum Contents {
-    /// The store has it already, under this digest.
+    /// The store already has the program under this digest.
     Known(String),
-    /// A whole and verified file.
+    /// A complete, verified file.
     File(NamedTempFile),
 }

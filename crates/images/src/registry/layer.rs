@@ -1,4 +1,4 @@
-//! Layers: streamed into files, gone on with where a connection broke, verified.
+//! Downloads layers into files, resumes interrupted transfers, and verifies the result.
 
 use std::io::SeekFrom;
 use std::path::Path;
@@ -18,13 +18,13 @@ use super::visitor::Visitor;
 use crate::digest::{digest, digest_of};
 use crate::files::open_program;
 
-/// How often in a row a transfer may break without getting further. A registry without ranges
-/// starts each attempt at zero.
+/// The maximum number of consecutive retries that make no progress. A registry without range
+/// support restarts each attempt from zero.
 const RESUMES_MAX: u32 = 4;
-/// The wait before that.
+/// The delay before a retry.
 const RESUME_AFTER: Duration = Duration::from_millis(500);
 
-/// A small blob, whole and verified.
+/// Downloads a small blob into memory and verifies it.
 pub(super) async fn small(visitor: &Visitor, blob: &OciDescriptor) -> Result<Vec<u8>, Stopped> {
     let response = ask(visitor, blob, 0)
         .await
@@ -45,7 +45,7 @@ pub(super) async fn small(visitor: &Visitor, blob: &OciDescriptor) -> Result<Vec
     Ok(bytes)
 }
 
-/// Asks for a blob from an offset in bytes. A registry may send all of it instead.
+/// Requests a blob from a byte offset. The registry may send the whole blob instead.
 async fn ask(visitor: &Visitor, blob: &OciDescriptor, offset: u64) -> Result<Response, Failure> {
     let mut request = visitor.request(Method::GET, "blobs", &blob.digest)?;
     if offset > 0 {
@@ -63,7 +63,7 @@ fn larger(blob: &OciDescriptor) -> Stopped {
     ))
 }
 
-/// A layer in a file, whole and verified.
+/// Downloads a layer into a temporary file and verifies it.
 pub(super) async fn download(
     visitor: &Visitor,
     layer: &OciDescriptor,
@@ -83,6 +83,8 @@ pub(super) async fn download(
     let mut tries = 0;
     while written < size {
         if let Err(why) = go_on(visitor, layer, &mut out, &mut written).await? {
+            // Measure progress against the best attempt so far. A transfer that restarts and fails
+            // at the same point would otherwise be retried forever.
             tries = if written > furthest { 0 } else { tries + 1 };
             furthest = furthest.max(written);
             if tries > RESUMES_MAX {
@@ -104,7 +106,8 @@ pub(super) async fn download(
     verify(file, layer.digest.clone()).await
 }
 
-/// Takes as much as comes. The inner error is of a connection: it may be tried again.
+/// Downloads as much of the layer as one request delivers. The inner error is a connection failure,
+/// which may be retried.
 async fn go_on(
     visitor: &Visitor,
     layer: &OciDescriptor,
@@ -131,6 +134,7 @@ async fn go_on(
                 return Ok(Err(error.to_string()));
             }
         };
+        // Enforce the declared size while streaming, so that a registry cannot fill the disk.
         if *written + piece.len() as u64 > size {
             return Err(larger(layer));
         }
@@ -160,7 +164,7 @@ async fn verify(mut file: NamedTempFile, digest: String) -> Result<NamedTempFile
     .await
 }
 
-/// Sees to it that a file is WebAssembly.
+/// Checks that a file is WebAssembly.
 pub(super) async fn wasm(file: NamedTempFile) -> Result<NamedTempFile, Stopped> {
     blocking(move || match open_program(file.path()) {
         Ok(_) => Ok(file),
@@ -172,7 +176,7 @@ pub(super) async fn wasm(file: NamedTempFile) -> Result<NamedTempFile, Stopped> 
     .await
 }
 
-/// Work on files, off the threads that answer.
+/// Runs file I/O on the blocking thread pool.
 pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Stopped> + Send + 'static,
 ) -> Result<T, Stopped> {

@@ -1,20 +1,20 @@
 //! The documents of the OCI image specification, with the fields that Coracle reads.
 //!
-//! A descriptor's `urls` are not among them: a blob comes from the registry, or from where the
-//! registry redirects.
+//! A descriptor's `urls` field is deliberately ignored. Blobs come only from the registry or from
+//! its redirects.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-/// The most bytes of an index, a manifest, or an archive's config. The distribution specification
-/// names this size.
+/// The size limit of an index, a manifest, or an archive's config. The value comes from the OCI
+/// distribution specification.
 pub(super) const DOCUMENT_BYTES_MAX: usize = 4 << 20;
 
-/// What a tag or a digest leads to.
+/// The document that a tag or digest resolves to.
 ///
-/// As an untagged enum its errors quote nothing of the text, which may be the page of a server that
-/// a tenant must not read.
+/// Because the enum is untagged, its errors never quote the input, which could be a page from a
+/// server that the tenant must not read.
 #[derive(Debug, Deserialize)]
 #[serde(untagged, expecting = "it is neither an image manifest nor an index")]
 pub(super) enum OciManifest {
@@ -31,8 +31,8 @@ pub(super) struct OciImageManifest {
     pub(super) annotations: Option<BTreeMap<String, String>>,
 }
 
-/// A config or a layer. The store names an image's files by the digest of its layers as JSON, so
-/// the fields keep their order.
+/// The descriptor of a config or layer. Do not reorder the fields: the store names an image's files
+/// after the digest of its layer descriptors in JSON.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct OciDescriptor {

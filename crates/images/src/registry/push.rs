@@ -1,4 +1,4 @@
-//! Pushes a WebAssembly file as the CNCF's artifact: its config, and the file as its one layer.
+//! Pushes a WebAssembly file as a CNCF artifact, which has a config and a single layer.
 
 use bytes::Bytes;
 use coracle_api::phrases::NOT_WEBASSEMBLY;
@@ -29,13 +29,13 @@ pub struct PushError {
     why: String,
 }
 
-/// Pushes a module or a component, binary or text, under a name; the digest of its manifest.
+/// Pushes a module or component, in binary or text format, and returns the digest of its manifest.
 ///
-/// It is pushed to the registry that the name names, never to a mirror.
+/// The image always goes to the registry in `name`, never to a mirror.
 ///
 /// # Errors
 ///
-/// When the name is invalid, the bytes are no WebAssembly, or the registry does not take them.
+/// Fails if the name is invalid, the bytes are not WebAssembly, or the registry rejects them.
 pub fn push<'a>(
     registries: &'a Registries,
     logins: &'a [Login],
@@ -79,7 +79,8 @@ pub fn push<'a>(
     })
 }
 
-/// The server of a registry itself. An endpoint of the same name says whether it speaks TLS.
+/// Returns the registry's own endpoint. A mirror endpoint with the same name determines whether it
+/// uses TLS.
 fn own_endpoint(registries: &Registries, registry: &str) -> Endpoint {
     let mut listed = registries
         .mirrors
@@ -115,7 +116,7 @@ impl Artifact {
         }
     }
 
-    /// Uploads the blobs, and then the manifest that names them.
+    /// Uploads the blobs, and then the manifest that references them.
     async fn upload(&self, visitor: &Visitor) -> Result<(), Failure> {
         upload_blob(visitor, &self.layer).await?;
         upload_blob(visitor, &self.config).await?;
@@ -129,10 +130,10 @@ impl Artifact {
     }
 }
 
-/// Uploads a blob in one piece, unless the registry has it.
+/// Uploads a blob in a single request, unless the registry already has it.
 async fn upload_blob(visitor: &Visitor, blob: &Bytes) -> Result<(), Failure> {
     let digest = digest(blob);
-    // The response to HEAD explains no failure, so the next request reports it.
+    // A HEAD response has no body to explain a failure, so leave reporting to the next request.
     if visitor
         .send(visitor.request(Method::HEAD, "blobs", &digest)?)
         .await
@@ -154,7 +155,7 @@ async fn upload_blob(visitor: &Visitor, blob: &Bytes) -> Result<(), Failure> {
     visitor.send(request).await.map(drop)
 }
 
-/// The artifact's config: the program's kind and requirements.
+/// Builds the artifact's config, which describes the program's kind and requirements.
 fn config(binary: &[u8], created: Timestamp) -> Result<Vec<u8>, String> {
     let found = inspect::inspect(binary)?;
     let mut config = json!({

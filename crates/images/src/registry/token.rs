@@ -1,9 +1,9 @@
-//! The bearer tokens of registries, and the servers that issue them.
+//! Bearer token authentication for registries.
 //!
-//! A registry says where there are some when it refuses a request. A client with or without a
-//! password asks there for a token. An identity token, which `docker login` keeps where users sign
-//! in elsewhere, is exchanged there for another (OAuth 2's refresh token). Each is good for one
-//! repository and a few minutes.
+//! When a registry rejects a request, its challenge names a token server. The client requests a
+//! token there, with or without a password. An identity token, which `docker login` stores after a
+//! sign-in through another provider, is exchanged there as an OAuth 2 refresh token. Each bearer
+//! token is valid for one repository and a few minutes.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -18,21 +18,21 @@ use url::{Url, form_urlencoded};
 use super::Endpoint;
 use super::error::Failure;
 
-/// The name that we have there.
+/// The OAuth 2 client ID.
 const CLIENT: &str = "coracle";
-/// The longest answer with a token.
+/// The size limit of a token response, in bytes.
 const ANSWER_MAX: usize = 1 << 20;
 
 /// The credential that a registry asks for.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Wanted {
-    /// A token of these.
+    /// A bearer token from this server.
     Token(Realm),
-    /// A name and a password.
+    /// A username and password.
     Password,
 }
 
-/// The server that issues a registry's tokens, as the registry says.
+/// The token server named in a registry's challenge.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Realm {
     url: Url,
@@ -41,7 +41,7 @@ pub(super) struct Realm {
     scope: Option<String>,
 }
 
-/// Some have it under one name, some under the other, and some under both.
+/// A token response. Servers use either field, or both.
 #[derive(Deserialize)]
 struct Answer {
     token: Option<String>,
@@ -49,7 +49,7 @@ struct Answer {
 }
 
 impl Wanted {
-    /// Parses the challenge of a refusal, and prefers a token if the registry takes either.
+    /// Parses the challenge in a 401 response, preferring a token if the registry accepts both.
     pub(super) fn of(refusal: &HeaderMap) -> Option<Self> {
         let said: Vec<&str> = refusal
             .get_all(WWW_AUTHENTICATE)
@@ -83,8 +83,7 @@ impl Wanted {
 }
 
 impl Realm {
-    /// Refuses a place that would hear a secret in the clear, unless the registry itself is asked
-    /// so.
+    /// Refuses to send credentials without TLS, unless the registry itself uses plain HTTP.
     fn check_tls(&self, endpoint: &Endpoint) -> Result<(), Failure> {
         if endpoint.http || self.url.scheme() == "https" {
             return Ok(());
@@ -94,8 +93,7 @@ impl Realm {
         ))
     }
 
-    /// The request for a token, for a user of the registry at an endpoint. It asks for the
-    /// registry's scopes and for `needed`.
+    /// Builds a token request for the scopes in the challenge plus `needed`.
     pub(super) fn request(
         &self,
         endpoint: &Endpoint,
@@ -147,8 +145,9 @@ impl Realm {
     }
 }
 
-/// The header `Authorization` with the token of a realm's response.
+/// Turns a token server's response into an `Authorization` header value.
 pub(super) async fn bearer(response: Response) -> Result<HeaderValue, Failure> {
+    // These statuses say nothing about the credentials, so do not report them as a denial.
     if response.status.is_server_error() || response.status == StatusCode::TOO_MANY_REQUESTS {
         return Err(Failure::Broken(format!(
             "its token server answered {}",
@@ -182,7 +181,7 @@ pub(super) async fn bearer(response: Response) -> Result<HeaderValue, Failure> {
     Ok(value)
 }
 
-/// The header `Authorization` with a name and a password.
+/// Builds the `Authorization` header value for HTTP Basic authentication.
 pub(super) fn basic(login: &Login) -> HeaderValue {
     let encoded = STANDARD.encode(format!("{}:{}", login.username, login.password));
     let mut value =
@@ -191,7 +190,7 @@ pub(super) fn basic(login: &Login) -> HeaderValue {
     value
 }
 
-/// Words as a form sends them.
+/// Encodes pairs as `application/x-www-form-urlencoded`.
 fn form(words: &[(&str, &str)]) -> String {
     form_urlencoded::Serializer::new(String::new())
         .extend_pairs(words)

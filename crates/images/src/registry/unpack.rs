@@ -1,5 +1,5 @@
-//! Unpacks the layers of an image into one folder. Layers are hostile: no entry may write or remove
-//! a file outside of that folder.
+//! Unpacks the layers of an image into one directory. Layers are untrusted: no entry may write or
+//! remove a file outside that directory.
 //!
 //! Source: <https://github.com/opencontainers/image-spec/blob/main/layer.md#applying-changesets>.
 
@@ -17,38 +17,40 @@ use super::zstd::Frames;
 use crate::digest::digest_of;
 use crate::files::content_name;
 
-/// The most bytes of all layers when unpacked. Each level of each path counts as a block, which
-/// bounds the number of files.
+/// The size limit of all unpacked layers. Each component of each path counts as one block, which
+/// also limits the number of files.
 pub(crate) const BYTES_MAX: u64 = 4 << 30;
 const BLOCK_BYTES: u64 = 4_096;
-/// The most bytes between the contents of two entries. The library reads long names into memory.
+/// The size limit of the headers between two entries' contents. The tar crate reads long names into
+/// memory.
 const HEADER_BYTES_MAX: u64 = 1 << 20;
-/// The most levels of a path, because removal is recursive.
+/// The maximum depth of a path. It is limited because removal is recursive.
 const LEVELS_MAX: usize = 64;
-/// Docker's own bound.
+/// The maximum number of layers, as in Docker.
 const LAYERS_MAX: usize = 128;
-/// An application may have a layer for each file. Its publishers stay within 500, as registries do.
+/// The maximum number of layers in an application, which may have one per file. Publishers and
+/// registries stay within 500.
 const CONTENTS_MAX: usize = 512;
 /// The annotation with the file name of an artifact's layer.
 const TITLE: &str = "org.opencontainers.image.title";
 
-/// The name of a layer's file or folder.
+/// Returns the name of a layer's file or directory.
 pub(super) fn title(layer: &OciDescriptor) -> Option<&String> {
     layer.annotations.as_ref()?.get(TITLE)
 }
 
-/// Whether a layer is one file, and no archive. ORAS gives plain files the media type of an
-/// uncompressed archive.
+/// Returns whether a layer is a single file rather than an archive. ORAS gives plain files the
+/// media type of an uncompressed archive.
 pub(super) fn is_plain_file(layer: &OciDescriptor) -> bool {
     !layer.media_type.contains("tar")
         || (title(layer).is_some() && layer.media_type == "application/vnd.oci.image.layer.v1.tar")
 }
 
-/// The files of the layers so far. Dropping it removes them.
+/// A temporary directory with the layers applied so far. Dropping it removes the files.
 pub(super) struct Tree {
     top: TempDir,
     bytes: u64,
-    /// The tree is one folder in which each file has the name of its digest.
+    /// Whether the tree is a flat directory in which each file is named after its digest.
     is_by_digest: bool,
 }
 
@@ -57,7 +59,7 @@ impl Tree {
         Self::with(parent, layers, LAYERS_MAX, false)
     }
 
-    /// A tree for the layers of an application.
+    /// Creates a tree for the layers of an application.
     pub(super) fn by_digest(parent: &Path, layers: usize) -> io::Result<Self> {
         Self::with(parent, layers, CONTENTS_MAX, true)
     }
@@ -75,8 +77,8 @@ impl Tree {
         })
     }
 
-    /// Applies the next layer. A layer that is no archive becomes one file, named by its title or
-    /// else its digest.
+    /// Applies the next layer. A layer that is not an archive becomes a single file, named after
+    /// its title or else its digest.
     pub(super) fn add(&mut self, descriptor: &OciDescriptor, mut layer: &File) -> io::Result<()> {
         if self.is_by_digest && is_plain_file(descriptor) {
             layer.rewind()?;
@@ -96,11 +98,13 @@ impl Tree {
             );
             self.charge(&path, layer.metadata()?.len())?;
             let place = self.place(&path)?;
+            // A lower layer may have left a symlink here, which must not be written through.
             remove(&place)?;
             layer.rewind()?;
             return io::copy(&mut layer, &mut File::create_new(place)?).map(drop);
         }
-        // A whiteout hides only lower layers, wherever it stands in its own.
+        // Make two passes, because a whiteout hides only lower layers, wherever it appears in its
+        // own. The first pass also checks the size limit before any file is written.
         each_entry(layer, |path, entry| {
             self.charge(path, entry.size())
                 .and_then(|()| self.hide(path))
@@ -130,7 +134,8 @@ impl Tree {
     }
 
     pub(super) fn move_to(self, folder: &Path) -> io::Result<()> {
-        // A pod that finds the folder after a power cut takes it for complete.
+        // This must be durable: after a power failure, a pod that finds the directory assumes that
+        // it is complete.
         coracle_disk::move_into_place(self.top.path(), folder)
     }
 
@@ -148,8 +153,8 @@ impl Tree {
         Ok(())
     }
 
-    /// The place of an entry. Every level above it is a real folder afterwards, so no later step
-    /// follows a link.
+    /// Returns the destination of an entry. Every ancestor is turned into a real directory, so no
+    /// later step follows a symlink.
     fn place(&self, path: &Path) -> io::Result<PathBuf> {
         let mut place = self.top.path().to_owned();
         for (level, part) in path.components().enumerate() {
@@ -177,6 +182,7 @@ impl Tree {
     fn hide(&self, path: &Path) -> io::Result<()> {
         match hidden_by(path) {
             None => Ok(()),
+            // An opaque whiteout hides the whole contents of its directory.
             Some(".wh..opq") => {
                 let mut folder = self.place(path)?;
                 folder.pop();
@@ -186,13 +192,14 @@ impl Tree {
         }
     }
 
-    /// Guests see neither owners nor modes nor devices, so those are left out.
+    /// Extracts an entry. Owners, modes and devices are skipped, because guests cannot see them.
     fn write(&self, path: &Path, entry: &mut Entry<'_, Metered<'_>>) -> io::Result<()> {
         let kind = entry.header().entry_type();
         if kind.is_pax_global_extensions() || (kind.is_dir() && path.file_name().is_none()) {
             return Ok(());
         }
         let target = entry.link_name()?.unwrap_or_default().into_owned();
+        // The target of a hard link is untrusted too, so confine it to the tree.
         let source = kind
             .is_hard_link()
             .then(|| self.place(&target))
@@ -218,7 +225,7 @@ impl Tree {
     }
 }
 
-/// The name that a whiteout hides.
+/// If `path` is a whiteout, returns the name that it hides.
 fn hidden_by(path: &Path) -> Option<&str> {
     path.file_name()?.to_str()?.strip_prefix(".wh.")
 }
@@ -266,16 +273,18 @@ fn each_entry(
     });
     for entry in archive.entries()? {
         let mut entry = entry?;
+        // Allow exactly the contents of this entry, then go back to the header limit.
         allowance.set(entry.size());
         let path = entry.path()?.into_owned();
         visit(&path, &mut entry)?;
+        // Drain what the visitor left unread, so that it does not count against the next header.
         io::copy(&mut entry, &mut io::sink())?;
         allowance.set(HEADER_BYTES_MAX);
     }
     Ok(())
 }
 
-/// The archive in a layer, from its beginning.
+/// Returns a reader for the archive in a layer, detecting the compression by its magic bytes.
 pub(super) fn decompressed(mut layer: &File) -> io::Result<Box<dyn Read + '_>> {
     const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
     const ZSTD_MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
@@ -295,7 +304,7 @@ pub(super) fn decompressed(mut layer: &File) -> io::Result<Box<dyn Read + '_>> {
 mod tests {
     use super::*;
 
-    /// Adds a layer of files with their contents. Contents that begin with `/` make a link.
+    /// Adds a layer with these files and contents. Contents that start with `/` create a symlink.
     fn add(tree: &mut Tree, entries: &[(&str, &str)]) -> io::Result<()> {
         let mut layer = tar::Builder::new(tempfile::tempfile()?);
         for (path, text) in entries {

@@ -1,7 +1,8 @@
-//! A user at a registry. The client authenticates whenever the registry challenges a request.
+//! A session with a registry, which authenticates whenever the registry challenges a request.
 //!
-//! Most registries challenge every request. Others leave `/v2/` or the manifests open, and tokens
-//! expire. So this module asks nothing in advance, and answers each challenge when it comes.
+//! Most registries challenge every request, but some leave `/v2/` or the manifests open, and tokens
+//! expire. This module therefore never authenticates in advance, and responds to each challenge as
+//! it comes.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -15,7 +16,7 @@ use super::error::{Audience, Failure};
 use super::token::{Wanted, basic};
 use super::{Registries, Source};
 
-/// What a user comes for.
+/// What a session is used for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Purpose {
     /// A node pulls the image of a tenant's pod.
@@ -24,7 +25,7 @@ pub(super) enum Purpose {
     Push,
 }
 
-/// One user at one place, for one image.
+/// A session for one image at one source, with one set of credentials.
 pub(super) struct Visitor {
     pub(super) source: Source,
     client: HttpClient,
@@ -32,12 +33,12 @@ pub(super) struct Visitor {
     reach: Reach,
     /// `None` for an anonymous user.
     login: Option<Login>,
-    /// The answer to the last challenge, which goes with every later request.
+    /// The `Authorization` header for the last challenge, which is sent with later requests.
     authorization: Mutex<Option<HeaderValue>>,
 }
 
 impl Registries {
-    /// Sends a user to the place of an image.
+    /// Starts a session with an image's source.
     pub(super) fn visitor(
         &self,
         source: &Source,
@@ -61,15 +62,16 @@ impl Registries {
 }
 
 impl Visitor {
-    /// A request for something of the repository: `collection` is `manifests` or `blobs`, and
-    /// `name` a tag or a digest.
+    /// Builds a request within the repository. `collection` is `manifests` or `blobs`, and `name`
+    /// is a tag or a digest.
     pub(super) fn request(
         &self,
         method: Method,
         collection: &str,
         name: &str,
     ) -> Result<Request, Failure> {
-        // Digests come from manifests, so they must not lead out of the repository.
+        // Digests come from untrusted manifests, so make sure that they cannot escape the
+        // repository's path.
         let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-:".contains(&byte);
         if name.starts_with('.') || !name.bytes().all(is_plain) {
             return Err(Failure::Broken(
@@ -81,7 +83,7 @@ impl Visitor {
             reference,
         } = &self.source;
         let mut url = self.url(&format!("/{}/{collection}/{name}", reference.repository))?;
-        // A mirror of several registries learns from this which one is meant, as from containerd.
+        // Like containerd, tell a mirror which upstream registry is meant.
         if !endpoint.is_registry(&reference.registry) {
             url.query_pairs_mut().append_pair("ns", &reference.registry);
         }
@@ -93,8 +95,8 @@ impl Visitor {
             .map_err(|error| Failure::Broken(error.to_string()))
     }
 
-    /// Sends a request, and repeats it once after answering the registry's challenge. Any status
-    /// but a success is a failure.
+    /// Sends a request, and retries it once if the registry challenges it. Any status other than
+    /// success is a failure.
     pub(super) async fn send(&self, request: Request) -> Result<Response, Failure> {
         let mut response = self.send_once(request.clone()).await?;
         if response.status == StatusCode::UNAUTHORIZED && self.answer_challenge(&response).await? {
@@ -121,14 +123,16 @@ impl Visitor {
         Ok(self.client.send(request, self.reach).await?)
     }
 
-    /// Whether a URL is of the registry. That may lead to a store elsewhere, which the user's
-    /// password is not for.
+    /// Returns whether a URL belongs to the registry. A registry may point to storage elsewhere,
+    /// which must not receive the user's credentials.
     fn is_own(&self, url: &Url) -> Result<bool, Failure> {
         Ok(url.origin() == self.url("")?.origin())
     }
 
-    /// Gets the credential that a refusal asks for. False if the user has no such credential.
+    /// Obtains the credential that a challenge asks for. Returns `false` if the user has none that
+    /// fits.
     async fn answer_challenge(&self, refusal: &Response) -> Result<bool, Failure> {
+        // Ignore challenges from a redirect target, which could otherwise collect the credentials.
         if !self.is_own(&refusal.url)? {
             return Ok(false);
         }
@@ -148,7 +152,7 @@ impl Visitor {
         Ok(true)
     }
 
-    /// The scope of a token for this visit.
+    /// Returns the token scope that this session needs.
     fn scope(&self) -> String {
         let actions = match self.purpose {
             Purpose::Pull => "pull",

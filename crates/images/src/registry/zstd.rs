@@ -1,18 +1,18 @@
-//! Decompresses zstd. It reads several frames, as chunking tools write them, and ignores skippable
-//! frames.
+//! A zstd decompressor that reads multiple frames, as chunking tools write them, and ignores
+//! skippable frames.
 
 use std::io::{self, BufRead, BufReader, Read};
 
 use ruzstd::decoding::errors::{FrameDecoderError, ReadFrameHeaderError};
 use ruzstd::decoding::{BlockDecodingStrategy, FrameDecoder};
 
-/// The largest window of a frame: the default limit of `zstd` itself.
+/// The maximum window size of a frame, which is also the default limit of the `zstd` tool.
 const WINDOW_MAX: u64 = 128 << 20;
 
 pub(super) struct Frames<R> {
     source: BufReader<R>,
     decoder: FrameDecoder,
-    /// Whether a frame was begun that is not read to its end.
+    /// Whether a frame has been started but not finished.
     inside: bool,
 }
 
@@ -27,7 +27,7 @@ impl<R: Read> Frames<R> {
         }
     }
 
-    /// Begins the next frame with contents; false at the end.
+    /// Starts the next data frame. Returns `false` at the end of the input.
     fn begin(&mut self) -> io::Result<bool> {
         while !self.source.fill_buf()?.is_empty() {
             match self.decoder.reset(&mut self.source) {

@@ -1,4 +1,4 @@
-//! The store's folders with the files of images, and the choice of a program among them.
+//! The directories that hold images' files, and the selection of a program among those files.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -9,12 +9,12 @@ use crate::digest::digest_of;
 use crate::error::Error;
 use crate::files::{ImageFiles, Unpacked, find, open_program};
 
-/// The most further programs of an image that the index remembers, and so the most that keep their
-/// compiled code.
+/// The maximum number of additional programs that the index records per image. Only these keep
+/// their compiled code.
 const CHOSEN_MAX: usize = 64;
 
 impl Image {
-    /// Whether it has a program with this digest.
+    /// Returns whether the image has a program with this digest.
     pub(super) fn holds(&self, digest: &str) -> bool {
         self.digest == digest
             || self
@@ -25,21 +25,21 @@ impl Image {
 }
 
 impl ImageStore {
-    /// The folder with the files of an image. Nothing may write there. `None`: the image has no
-    /// files, or has left the store.
+    /// Returns the directory with an image's files, which must not be modified. Returns `None` if
+    /// the image has no files or has been removed.
     pub fn files(&self, image: &Image) -> Option<PathBuf> {
         self.tree(&self.lock(), &image.files.as_ref()?.id)
     }
 
-    /// The image with the digest and the size of the program that `command` names among its files.
-    /// An image without files has only one program.
+    /// Returns a copy of `image` with the digest and size of the program that `command` names. An
+    /// image without files has only one program.
     ///
-    /// `working_dir` is absolute, and `env` has each variable as `NAME=value`. The first choice of
-    /// a program records the digest of its file, so [`Self::verify_files`] must come first.
+    /// `working_dir` is absolute, and `env` holds `NAME=value` pairs. The first use of a program
+    /// records its digest, so call [`Self::verify_files`] first.
     ///
     /// # Errors
     ///
-    /// [`Error::NoProgram`], or an error of the disk.
+    /// Fails with [`Error::NoProgram`], or on a disk error.
     pub fn program(
         &self,
         image: &Image,
@@ -58,6 +58,8 @@ impl ImageStore {
         let top = self
             .files(image)
             .ok_or_else(|| refused("is gone with its image"))?;
+        // The main program may be absent from the tree, because it is removed when it is the only
+        // file.
         let path = find(&top, command, working_dir, env, |path| {
             path == files.program || top.join(path).is_file()
         });
@@ -77,6 +79,7 @@ impl ImageStore {
         }
         let digest = digest_of(&mut file).map_err(Error::io("read", &whole))?;
         let mut inner = self.lock();
+        // Update a copy, so that a failed write leaves the index in memory unchanged.
         let mut index = inner.index.clone();
         for same in index
             .values_mut()
@@ -97,7 +100,7 @@ impl ImageStore {
         })
     }
 
-    /// The files of a program that containers have chosen, in all images that have it.
+    /// Returns the paths of a selected program in all images that contain it.
     pub(super) fn chosen_paths(&self, digest: &str) -> Vec<PathBuf> {
         let inner = self.lock();
         let path_in = |files: &ImageFiles| {
@@ -119,14 +122,14 @@ impl ImageStore {
         }
     }
 
-    /// The folder in which an import unpacks its files.
+    /// Returns the directory in which an import unpacks its files.
     pub(super) fn unpacking(&self) -> PathBuf {
         self.dir
             .as_ref()
             .map_or_else(std::env::temp_dir, |dir| dir.join(FOLDER))
     }
 
-    /// Takes the files of an image in, unless another image has the same and they are undamaged.
+    /// Moves an image's files into the store, unless an intact copy is already there.
     pub(super) fn take_files(
         &self,
         inner: &mut Inner,
@@ -143,6 +146,8 @@ impl ImageStore {
                 if stored
                     .as_ref()
                     .is_some_and(|top| check_tree(top, &files).is_ok()) => {}
+            // The pull skipped the download because the store had the files, but they have since
+            // been removed.
             None => return Err(Error::io("read", path)(std::io::ErrorKind::NotFound.into())),
             Some(tree) if self.dir.is_none() => drop(inner.trees.insert(files.id.clone(), tree)),
             Some(tree) => coracle_disk::folders::remove_dir(&path)
@@ -152,7 +157,7 @@ impl ImageStore {
         Ok(files)
     }
 
-    /// Removes the files that no name points at.
+    /// Removes a file tree if no name points to it.
     pub(super) fn collect_files(&self, inner: &mut Inner, id: &str) {
         if !is_used(inner, id) {
             inner.trees.remove(id);
@@ -164,7 +169,7 @@ impl ImageStore {
     }
 }
 
-/// The folder of the images' folders.
+/// The directory that contains the images' file trees.
 const FOLDER: &str = "files";
 
 fn is_used(inner: &Inner, id: &str) -> bool {
@@ -174,7 +179,7 @@ fn is_used(inner: &Inner, id: &str) -> bool {
         .any(|image| image.files.as_ref().is_some_and(|files| files.id == id))
 }
 
-/// Makes the folder of the images' folders, and removes what a killed process has left there.
+/// Creates the directory for file trees, and removes anything that a killed process left in it.
 pub(super) fn tidy(dir: &Path, inner: &Inner) -> Result<(), Error> {
     let dir = dir.join(FOLDER);
     coracle_disk::folders::create_private_dir(&dir).map_err(Error::io("create", &dir))?;
@@ -187,7 +192,7 @@ pub(super) fn tidy(dir: &Path, inner: &Inner) -> Result<(), Error> {
     Ok(())
 }
 
-/// A failed removal only wastes space.
+/// Removes a file or directory. A failure only wastes space, so it is just logged.
 fn remove(path: &Path) {
     if let Err(error) = fs::remove_file(path).or_else(|_| coracle_disk::folders::remove_dir(path)) {
         tracing::warn!(path = %path.display(), %error, "cannot remove the files of an unused image");

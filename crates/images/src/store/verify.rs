@@ -1,7 +1,7 @@
-//! Checks what the store has on disk against its digests.
+//! Verifies the store's files against their digests.
 //!
-//! A damaged image keeps its name, so no registry's image of that name can take its place. The next
-//! import or pull replaces its contents.
+//! A damaged image keeps its name, so that a registry's image of the same name cannot take its
+//! place. The next import or pull replaces its contents.
 
 use std::fs::{self, File};
 use std::path::Path;
@@ -15,12 +15,12 @@ use crate::error::Error;
 use crate::files::ImageFiles;
 
 impl ImageStore {
-    /// Checks an image's program, archive and files. It reads each of them once, and again after
-    /// the store has noticed any damage.
+    /// Verifies an image's program, archive and files. Successful checks are cached until the store
+    /// notices any damage.
     ///
     /// # Errors
     ///
-    /// [`Error::Damaged`], or an error of the disk, for example about a missing file.
+    /// Fails with [`Error::Damaged`], or on a disk error such as a missing file.
     pub fn verify(&self, image: &Image) -> Result<(), Error> {
         self.verify_blob(&image.digest)?;
         if let Some(archive) = &image.archive {
@@ -32,12 +32,12 @@ impl ImageStore {
         }
     }
 
-    /// Checks the files of an image, whatever an earlier check found. A container must not start
-    /// from them without this.
+    /// Verifies an image's files, ignoring cached results. This must be called before a container
+    /// starts from them.
     ///
     /// # Errors
     ///
-    /// As [`Self::verify`].
+    /// The same as for [`Self::verify`].
     pub fn verify_files(&self, image: &Image) -> Result<(), Error> {
         let (Some(files), Some(top)) = (&image.files, self.files(image)) else {
             return Ok(());
@@ -62,7 +62,8 @@ impl ImageStore {
         if is_verified() {
             return Ok(());
         }
-        // After a restart all pods of an image ask at the same time.
+        // After a restart, all pods of an image get here at once. Only the first one reads the
+        // files.
         let _turn = self
             .verifying
             .lock()
@@ -81,7 +82,7 @@ impl ImageStore {
     }
 }
 
-/// The bytes of a file, if they have this digest.
+/// Reads a file and verifies its digest.
 pub(super) fn read_checked(path: &Path, expected: &str) -> Result<Bytes, Error> {
     let bytes = fs::read(path).map_err(Error::io("read", path))?;
     compare(path, &digest(&bytes), expected)?;

@@ -1,4 +1,5 @@
-//! A registry that a tenant runs, and that tries to reach the member's loopback through the pull.
+//! Tests with a tenant's registry that tries to reach the member's loopback interface through a
+//! pull.
 
 use coracle_images::{HostSettings, Registries};
 use coracle_runtime::Login;
@@ -9,7 +10,7 @@ use crate::{MODULE, Node};
 
 const SECRET: &str = "the-password-of-the-machine";
 
-/// A server on the member's loopback, whose every page is secret.
+/// Starts a server on the member's loopback interface whose responses must stay secret.
 fn private_server(status: &str) -> Registry {
     let server = Registry::start();
     let page = json!({"token": SECRET, "errors": [{"code": "DENIED", "message": SECRET}]});

@@ -1,4 +1,5 @@
-//! Images from a registry that breaks off, lies, or has another kind of image.
+//! Tests pulls from a registry that drops connections, sends wrong data, or has another kind of
+//! image.
 
 mod hostile;
 mod server;
@@ -16,7 +17,7 @@ const MODULE: &[u8] = b"\0asm\x01\0\0\0";
 /// The required scope of a token, encoded for a query or form.
 const PULLS_WEB: &str = "scope=repository%3Aweb%3Apull";
 
-/// A node's store in memory, and its fetcher.
+/// An in-memory store and its fetcher.
 struct Node {
     store: Arc<ImageStore>,
     fetcher: Fetcher,
@@ -62,7 +63,7 @@ impl Node {
     }
 }
 
-/// A module that is large enough to break off in the middle.
+/// Returns a module that is large enough for its download to be interrupted.
 fn large() -> Vec<u8> {
     let filler = "a".repeat(600_000);
     wat::parse_str(format!(

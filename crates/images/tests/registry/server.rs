@@ -1,4 +1,4 @@
-//! A registry in the process of a test: it breaks off, lies and wants tokens as the test says.
+//! An in-process registry that can be told to drop connections, send wrong data and require tokens.
 
 use std::collections::BTreeMap;
 use std::io::{Read as _, Write as _};
@@ -9,50 +9,49 @@ use std::sync::{Arc, Mutex};
 use serde_json::json;
 use sha2::{Digest, Sha256};
 
-/// The type of the config of WebAssembly artifacts.
+/// The config media type of WebAssembly artifacts.
 pub(crate) const WASM_CONFIG: &str = "application/vnd.wasm.config.v0+json";
-/// The type of the config of images with a file system.
+/// The config media type of images with a file system.
 pub(crate) const IMAGE_CONFIG: &str = "application/vnd.oci.image.config.v1+json";
 
 /// A repository that sends the whole blob to a client that asks for a range.
 pub(crate) const WITHOUT_RANGES: &str = "without-ranges";
 
-/// The answers by path: a media type and the bytes.
+/// The media type and body of the response for each path.
 type Contents = Arc<Mutex<BTreeMap<String, (String, Vec<u8>)>>>;
 
-/// A registry in this process. It closes each connection after one answer.
+/// An in-process registry. It closes each connection after one response.
 pub(crate) struct Registry {
-    /// Its address and port, as names of images begin.
+    /// The address and port, as they appear in image names.
     pub(crate) host: String,
     contents: Contents,
-    /// The number of answers with a blob that still break off in the middle.
+    /// The number of upcoming blob responses to interrupt.
     breaks: Arc<AtomicUsize>,
     requests: Arc<Mutex<Vec<String>>>,
     door: Door,
     scripts: Scripts,
 }
 
-/// Whole responses, by the beginning of the paths that get them.
+/// Canned responses, by path prefix.
 type Scripts = Arc<Mutex<BTreeMap<String, String>>>;
 
-/// The part of the paths that are closed, and their credential.
+/// A substring of the paths that require authentication, and the required credential.
 type Door = Arc<Mutex<Option<(&'static str, Key)>>>;
 
 /// The credential that a registry asks for.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Key {
-    /// A token, which it gives to requests for one that have all these words.
+    /// A bearer token, which is issued to token requests that contain all these strings.
     Token(&'static [&'static str]),
-    /// The password of [`LOGIN`] itself.
+    /// Basic authentication with [`LOGIN`].
     Password,
 }
 
-/// The head of a request with the name `user` and the password `pass`.
+/// The request header for the username `user` and the password `pass`.
 pub(crate) const LOGIN: &str = "authorization: Basic dXNlcjpwYXNz";
-/// The one token.
+/// The request header for the only valid token.
 const TOKEN: &str = "authorization: Bearer let-me-in";
 
-/// The digest of bytes as registries write it.
 pub(crate) fn digest(bytes: &[u8]) -> String {
     Sha256::digest(bytes)
         .iter()
@@ -100,22 +99,22 @@ impl Registry {
         registry
     }
 
-    /// Wants to see this from now on, before it answers requests with this part in their path.
+    /// Requires `key` from now on for paths that contain `part`.
     pub(crate) fn close(&self, part: &'static str, key: Key) {
         *self.door.lock().unwrap() = Some((part, key));
     }
 
-    /// Has the next answers with a large blob break off in the middle.
+    /// Interrupts the next `times` responses with a large blob partway through.
     pub(crate) fn break_off(&self, times: usize) {
         self.breaks.store(times, Ordering::SeqCst);
     }
 
-    /// How many answers are still to break off.
+    /// Returns the number of responses that have yet to be interrupted.
     pub(crate) fn breaks_left(&self) -> usize {
         self.breaks.load(Ordering::SeqCst)
     }
 
-    /// Answers requests for a path with these bytes of this type.
+    /// Serves `bytes` with the media type `kind` at `path`.
     pub(crate) fn put(&self, path: String, kind: &str, bytes: Vec<u8>) {
         self.contents
             .lock()
@@ -123,7 +122,8 @@ impl Registry {
             .insert(path, (kind.to_owned(), bytes));
     }
 
-    /// Has an image with this config and this layer as `NAME:v1`; the digest of its manifest.
+    /// Publishes an image with this config and layer as `NAME:v1`, and returns its manifest's
+    /// digest.
     pub(crate) fn image(
         &self,
         name: &str,
@@ -155,8 +155,8 @@ impl Registry {
         named
     }
 
-    /// Answers the paths that begin so with this status line, which headers may follow, and this
-    /// body.
+    /// Sets a canned response for the paths that start with `begin`. `head` is the status line,
+    /// optionally followed by headers.
     pub(crate) fn script(&self, begin: &str, head: &str, body: &str) {
         let response = format!(
             "HTTP/1.1 {head}\r\nconnection: close\r\ncontent-length: {}\r\n\r\n{body}",
@@ -184,7 +184,7 @@ impl Registry {
     }
 }
 
-/// A request with its body.
+/// Reads a request, including its body.
 fn read(stream: &mut TcpStream) -> String {
     let mut all = Vec::new();
     let mut byte = [0];
@@ -203,8 +203,8 @@ fn read(stream: &mut TcpStream) -> String {
     head + &String::from_utf8(body).unwrap()
 }
 
-/// Whether a request may go on. Answers token requests, and challenges a request without the
-/// credential.
+/// Returns whether a request may proceed. Responds to token requests, and challenges requests that
+/// lack the credential.
 fn is_let_in(stream: &mut TcpStream, host: &str, request: &str, part: &str, key: Key) -> bool {
     let has = |words: &str| {
         request

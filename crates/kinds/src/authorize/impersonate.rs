@@ -9,11 +9,11 @@ use super::{Access, Attributes, ResourceAttributes};
 
 /// The prefix of a ServiceAccount's user name.
 const ACCOUNT: &str = "system:serviceaccount:";
-/// The group of API objects that uids and extra values of users are impersonated as.
+/// The API group that is used to authorize impersonating UIDs and extra values.
 const AUTHENTICATION: &str = "authentication.k8s.io";
 
-/// The user that a request acts as: itself, or the one that its headers name, where its user may
-/// impersonate all of them.
+/// Returns the user that a request acts as. With impersonation headers, the authenticated user
+/// needs permission to impersonate everything that they name.
 pub fn effective_user(access: Access<'_>, request: &Request) -> Result<UserInfo, Status> {
     let asked = asked(request)?;
     let Some(asked) = asked else {
@@ -46,12 +46,14 @@ pub fn effective_user(access: Access<'_>, request: &Request) -> Result<UserInfo,
     if !asked.uid.is_empty() {
         check(AUTHENTICATION, "uids", "", "", &asked.uid)?;
     }
+    // Implied groups are added after the checks, so they need no permission of their own.
     Ok(with_own_groups(asked))
 }
 
-/// The user that the headers describe; `None` without any.
+/// Returns the user that the impersonation headers describe, or `None` if there are none.
 fn asked(request: &Request) -> Result<Option<UserInfo>, Status> {
     let mut user = UserInfo::default();
+    // Collected only for the error below, in the format in which Go prints object references.
     let mut others = Vec::new();
     for (key, value) in &request.headers {
         match key.as_str() {
@@ -116,7 +118,7 @@ fn with_own_groups(mut user: UserInfo) -> UserInfo {
     user
 }
 
-/// The namespace and the name of the ServiceAccount that a user name stands for.
+/// Parses a ServiceAccount's user name into its namespace and name.
 fn account(user: &str) -> Option<(&str, &str)> {
     let (namespace, name) = user.strip_prefix(ACCOUNT)?.split_once(':')?;
     (!namespace.is_empty() && !name.is_empty() && !name.contains(':')).then_some((namespace, name))

@@ -1,7 +1,7 @@
 //! The roles and bindings of a view, indexed by subject.
 //!
-//! The index is made anew when a role or a binding has changed; between changes a request looks its
-//! user and groups up in it.
+//! The index is rebuilt whenever a role or binding changes. Between changes, a request only looks
+//! up its user and groups.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,22 +14,20 @@ use serde_json::Value;
 
 use super::rule::PolicyRule;
 
-/// The fields to read of a binding.
 const BINDING: Fields = Fields::Only(&[("roleRef", Fields::All), ("subjects", Fields::All)]);
-/// The fields to read of a role.
 const ROLE: Fields = Fields::Only(&[("rules", Fields::All)]);
-/// The bytes of a role's or binding's name that a grant repeats. Kubernetes does not bound these
-/// names.
+/// The maximum number of bytes of a role or binding name that a grant stores for messages.
+/// Kubernetes does not limit these names.
 const NAME_SHOWN_MAX: usize = 253;
 
 /// The rules that one binding gives one subject.
 #[derive(Debug)]
 pub(super) struct Grant {
-    /// Where: one namespace, or everywhere and the cluster itself.
+    /// `None` if the grant applies to all namespaces and to cluster-scoped resources.
     namespace: Option<Arc<str>>,
-    /// The role's rules, or why there are none.
+    /// The role's rules, or the reason why the role could not be resolved.
     pub(super) rules: Result<Arc<[PolicyRule]>, String>,
-    /// `ClusterRoleBinding "x" of ClusterRole "y" to Group "z"`.
+    /// Describes the grant, as in `ClusterRoleBinding "x" of ClusterRole "y" to Group "z"`.
     pub(super) through: String,
 }
 
@@ -40,8 +38,8 @@ pub(super) struct Index {
     groups: BTreeMap<String, Vec<Grant>>,
 }
 
-/// The grants so far: whether the subject is a group, its name, the namespace, and the shared rules
-/// of the role.
+/// The grants already indexed, as (subject is a group, subject name, namespace, address of the
+/// role's shared rules). The address identifies the role and is never dereferenced.
 type Given = BTreeSet<(bool, String, Option<Arc<str>>, *const PolicyRule)>;
 
 impl Index {
@@ -92,6 +90,8 @@ impl Index {
                 "User" => self.users.entry(name.to_owned()),
                 "Group" => self.groups.entry(name.to_owned()),
                 "ServiceAccount" => {
+                    // A subject without a namespace defaults to that of the binding. A
+                    // ClusterRoleBinding has none, so such a subject matches nobody.
                     let own =
                         Some(text(subject, "namespace")).filter(|namespace| !namespace.is_empty());
                     let Some(of) = own.or(namespace.as_deref()) else {
@@ -103,8 +103,8 @@ impl Index {
                 }
                 _ => continue,
             };
-            // A repeated grant allows nothing more, and would multiply the rules that each request
-            // goes through.
+            // A duplicate grant allows nothing new, but would add to the rules that each request
+            // must scan.
             if let Ok(rules) = &rules
                 && !given.insert((
                     kind == "Group",
@@ -124,8 +124,8 @@ impl Index {
         }
     }
 
-    /// A user's grants in a namespace, or in the cluster if it is empty. Cluster-wide grants come
-    /// first.
+    /// Returns a user's grants in a namespace, or only the cluster-wide ones if `namespace` is
+    /// empty. Cluster-wide grants come first.
     pub(super) fn grants<'a>(
         &'a self,
         user: &'a UserInfo,
@@ -150,7 +150,8 @@ impl Index {
     }
 }
 
-/// The rules of the role that a binding names.
+/// Returns the rules of the role that a binding refers to. `roles` caches them, so that all
+/// bindings of a role share one copy.
 fn rules_of(
     view: &View,
     reference: &Value,
@@ -174,8 +175,7 @@ fn rules_of(
     Ok(rules)
 }
 
-/// The role that a `roleRef` means, seen from a binding in a namespace (empty for a
-/// ClusterRoleBinding).
+/// Resolves a binding's `roleRef`. `namespace` is empty for a ClusterRoleBinding.
 pub(crate) fn role_key(reference: &Value, namespace: &str) -> Option<ObjectKey> {
     let name = text(reference, "name");
     match text(reference, "kind") {

@@ -1,4 +1,4 @@
-//! The node authorizer. A node may report about itself and its pods, and read the objects that its
+//! The node authorizer. A node may report on itself and its pods, and read the objects that its
 //! pods reference.
 //!
 //! Sources: Kubernetes' node authorizer, and its admission plugin `NodeRestriction` for the node's
@@ -16,11 +16,11 @@ use super::rule::PolicyRule;
 use super::{Attributes, ResourceAttributes};
 use crate::validation::field::same;
 
-/// The namespace of nodes' leases.
+/// The namespace that holds node leases.
 const LEASES: &str = "kube-node-lease";
 const FOREIGN_LEASE: &str = "can only access node lease with the same name as the requesting node";
 
-/// The name of the node that a user is.
+/// Returns the node's name if the user is a node.
 pub fn name_of(user: &UserInfo) -> Option<&str> {
     let name = user
         .name
@@ -75,7 +75,7 @@ fn rules() -> Vec<PolicyRule> {
     ]
 }
 
-/// Whether a node may do that; the error says why not.
+/// Authorizes a node's request. The error is the reason for the denial, and may be empty.
 pub(super) fn decide(view: &View, node: &str, attributes: &Attributes<'_>) -> Result<(), String> {
     let Attributes::Resource(asked) = attributes else {
         return Err(String::new());
@@ -105,7 +105,7 @@ pub(super) fn restrict(
             asked.name
         )),
         ("", "pods", "update" | "patch" | "delete" | "create") => {
-            // A missing pod passes, so that the verb answers 404.
+            // Let a request for a missing pod through, so that the handler returns 404.
             let key = ObjectKey::new(PODS, asked.namespace, asked.name);
             match view.object(&key) {
                 Some(pod) if pod.attribute("spec.nodeName") != node => {
@@ -128,7 +128,7 @@ pub(super) fn restrict(
     }
 }
 
-/// A Node that a node creates is its own.
+/// Checks that a node creates only its own Node object.
 pub(crate) fn check_created_node(user: &UserInfo, name: &str) -> Result<(), Status> {
     match name_of(user) {
         Some(node) if node != name => {
@@ -152,15 +152,15 @@ pub(crate) fn check_created_lease(user: &UserInfo, name: &str) -> Result<(), Sta
     }
 }
 
-/// A node changes neither the labels of its pod, by which Services select it, nor the claims that
-/// the pod uses.
+/// Checks that a node changes neither a pod's labels, which Services select on, nor the status of
+/// its resource claims.
 pub(crate) fn check_pod_status(user: &UserInfo, new: &Value, old: &Value) -> Result<(), Status> {
     let Some(node) = name_of(user) else {
         return Ok(());
     };
     let kept = [
         ("metadata", "labels", "labels through pod status"),
-        // The misspelling is Kubernetes'.
+        // "statues" is misspelled in Kubernetes too.
         ("status", "resourceClaimStatuses", "resource claim statues"),
     ];
     for (part, field, what) in kept {
@@ -217,13 +217,14 @@ fn lease(node: &str, asked: &ResourceAttributes<'_>) -> Result<(), String> {
             "can only access leases in the {LEASES:?} system namespace"
         ));
     }
+    // A create request has no name in its path, so there is none to compare.
     if asked.verb != "create" && asked.name != node {
         return Err(FOREIGN_LEASE.into());
     }
     Ok(())
 }
 
-/// Whether a pod of the node refers to the ConfigMap or Secret.
+/// Allows reading a ConfigMap or Secret only if a pod on the node refers to it.
 fn referenced(view: &View, node: &str, asked: &ResourceAttributes<'_>) -> Result<(), String> {
     if !matches!(asked.verb, "get" | "list" | "watch") {
         return Err("can only read resources of this type".into());
@@ -251,7 +252,7 @@ fn referenced(view: &View, node: &str, asked: &ResourceAttributes<'_>) -> Result
     }
 }
 
-/// Whether a pod of the node uses the claim, or the claim of the volume.
+/// Allows reading a claim, or the volume bound to it, only if a pod on the node uses the claim.
 fn mounted(view: &View, node: &str, asked: &ResourceAttributes<'_>) -> Result<(), String> {
     if asked.verb != "get" || !asked.subresource.is_empty() {
         return Err("can only get individual resources of this type".into());
@@ -276,7 +277,7 @@ fn mounted(view: &View, node: &str, asked: &ResourceAttributes<'_>) -> Result<()
     }
 }
 
-/// Whether a pod of the node runs as the ServiceAccount that a token is asked for.
+/// Allows a token request only if a pod on the node runs as that ServiceAccount.
 fn token(view: &View, node: &str, asked: &ResourceAttributes<'_>) -> Result<(), String> {
     const ACCOUNT: Fields =
         Fields::Only(&[("spec", Fields::Only(&[("serviceAccountName", Fields::All)]))]);
@@ -296,8 +297,8 @@ fn unrelated(node: &str) -> String {
     format!("no relationship found between node '{node}' and this object")
 }
 
-/// Whether a pod's spec names a ConfigMap or Secret, in a volume, in an environment, or to pull
-/// images with.
+/// Returns whether a pod refers to a ConfigMap or Secret in a volume, in its environment, or as an
+/// image pull secret.
 fn refers_to(pod: &Object, resource: &str, name: &str) -> bool {
     const CONTAINER: Fields = Fields::Only(&[("env", Fields::All), ("envFrom", Fields::All)]);
     const SPEC: Fields = Fields::Only(&[(

@@ -1,4 +1,4 @@
-//! Rules of roles: matching a request, and whether some rules cover others.
+//! RBAC rules: matching them against a request, and checking whether one set covers another.
 //!
 //! Sources: `RuleAllows` of Kubernetes' RBAC authorizer, and `Covers`, `CompactRules` and
 //! `CompactString` of its rule validation.
@@ -19,18 +19,18 @@ const ALL: &str = "*";
 pub struct PolicyRule {
     /// `get`, `list`, ...; `*` for all.
     pub verbs: Vec<String>,
-    /// The groups of the resources; `*` for all, empty text for the core group.
+    /// The API groups. `*` means all, and the empty string means the core group.
     pub api_groups: Vec<String>,
-    /// `pods`, `pods/log`, `*/scale`, `*`.
+    /// For example `pods`, `pods/log`, `*/scale` or `*`.
     pub resources: Vec<String>,
-    /// The only objects that are meant; none for all.
+    /// Restricts the rule to these objects. An empty list means all objects.
     pub resource_names: Vec<String>,
-    /// Paths without a resource; a `*` at the end stands for anything behind.
+    /// Non-resource paths. A trailing `*` matches any suffix.
     pub non_resource_urls: Vec<String>,
 }
 
 impl PolicyRule {
-    /// A rule out of a role's `rules`.
+    /// Parses one entry of a role's `rules`.
     pub fn of(value: &Value) -> Self {
         Self {
             verbs: strings(value, "verbs"),
@@ -41,7 +41,7 @@ impl PolicyRule {
         }
     }
 
-    /// The rules of a Role or ClusterRole.
+    /// Parses all rules of a Role or ClusterRole.
     pub fn all_of(role: &Value) -> Vec<Self> {
         role["rules"]
             .as_array()
@@ -51,7 +51,7 @@ impl PolicyRule {
             .collect()
     }
 
-    /// The rule as a role has it.
+    /// Serializes the rule as an entry of a role's `rules`.
     pub fn to_value(&self) -> Value {
         let mut value = json!({ "verbs": self.verbs });
         for (field, texts) in [
@@ -67,7 +67,7 @@ impl PolicyRule {
         value
     }
 
-    /// Rules that allow everything there is: `cluster-admin`'s.
+    /// Returns the rules of `cluster-admin`, which allow everything.
     pub fn everything() -> [Self; 2] {
         let all = || vec![ALL.to_owned()];
         [
@@ -85,7 +85,6 @@ impl PolicyRule {
         ]
     }
 
-    /// Whether the rule allows that.
     pub(crate) fn allows(&self, attributes: &Attributes<'_>) -> bool {
         match attributes {
             Attributes::Path { verb, path } => {
@@ -105,7 +104,7 @@ impl PolicyRule {
         }
     }
 
-    /// Its parts: one for each verb on each resource, object or path.
+    /// Splits the rule into one rule per combination of verb and resource, object or path.
     fn parts(&self) -> Vec<Self> {
         let mut parts = Vec::new();
         for (group, resource) in self
@@ -145,7 +144,7 @@ impl PolicyRule {
         parts
     }
 
-    /// Whether this rule alone holds a part of another.
+    /// Returns whether this rule alone covers `part`, a single permission split from another rule.
     fn covers(&self, part: &Self) -> bool {
         let names = self.resource_names.is_empty()
             || (!part.resource_names.is_empty()
@@ -177,7 +176,8 @@ impl PolicyRule {
     }
 }
 
-/// `{APIGroups:[""], Resources:["pods"], Verbs:["get"]}`: the form in a refusal.
+/// Formats the rule for error messages, as in `{APIGroups:[""], Resources:["pods"],
+/// Verbs:["get"]}`.
 impl fmt::Display for PolicyRule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut lead = "{";
@@ -197,15 +197,15 @@ impl fmt::Display for PolicyRule {
     }
 }
 
-/// Texts as Go's `%q` prints them: `["a" "b"]`.
+/// Formats strings like Go's `%q`: `["a" "b"]`.
 pub(crate) fn quoted(texts: &[String]) -> String {
     let texts: Vec<String> = texts.iter().map(|text| format!("{text:?}")).collect();
     format!("[{}]", texts.join(" "))
 }
 
-/// The parts of `wanted` that no rule of `held` covers: none when `held` allows all that `wanted`
-/// does.
+/// Returns the permissions in `wanted` that no rule in `held` covers.
 pub fn uncovered(held: &[PolicyRule], wanted: &[PolicyRule]) -> Vec<PolicyRule> {
+    // Split first, because several held rules may be needed to cover one wanted rule.
     let parts = wanted.iter().flat_map(PolicyRule::parts);
     parts
         .filter(|part| !held.iter().any(|rule| rule.covers(part)))
@@ -248,7 +248,7 @@ fn has_all(list: &[String], wanted: &[String]) -> bool {
     wanted.iter().all(|one| list.contains(one))
 }
 
-/// Whether a rule's resource is the one that is asked for: `pods`, `pods/log`, `*/log`, `*`.
+/// Returns whether a rule's resource (`pods`, `pods/log`, `*/log` or `*`) matches the request.
 fn means(rule: &str, asked: &ResourceAttributes<'_>) -> bool {
     match rule.split_once('/') {
         None => rule == ALL || (asked.subresource.is_empty() && rule == asked.resource),
@@ -260,7 +260,7 @@ fn means(rule: &str, asked: &ResourceAttributes<'_>) -> bool {
     }
 }
 
-/// Whether a pattern of paths holds a path, or another pattern.
+/// Returns whether a path pattern covers a path or another pattern.
 fn covers_path(pattern: &str, path: &str) -> bool {
     pattern == path || (pattern.ends_with('*') && path.starts_with(pattern.trim_end_matches('*')))
 }

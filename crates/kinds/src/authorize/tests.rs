@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::*;
 
-/// Objects of a cluster, and an authorizer that remembers nothing yet.
+/// A cluster's objects and an authorizer with an empty cache.
 struct Cluster {
     store: Store,
     authorizer: Authorizer,
@@ -54,13 +54,13 @@ impl Cluster {
         self
     }
 
-    /// A ClusterRole that allows these verbs on these resources of the core group.
+    /// Adds a ClusterRole that allows these verbs on these resources of the core group.
     fn role(self, name: &str, verbs: &[&str], resources: &[&str]) -> Self {
         let rules = json!([{"verbs": verbs, "apiGroups": [""], "resources": resources}]);
         self.with(&r::CLUSTER_ROLES, "", name, json!({ "rules": rules }))
     }
 
-    /// Binds a ClusterRole in a namespace, or in the whole cluster where it is empty.
+    /// Binds a ClusterRole in a namespace, or cluster-wide if `namespace` is empty.
     fn bound(self, role: &str, namespace: &str, subject: Value) -> Self {
         let resource = if namespace.is_empty() {
             &r::CLUSTER_ROLE_BINDINGS
@@ -72,7 +72,7 @@ impl Cluster {
         self.with(resource, namespace, &format!("of-{role}"), binding)
     }
 
-    /// `yes`, or the message of the refusal.
+    /// Returns `yes`, or the error message.
     fn may(
         &self,
         user: &UserInfo,

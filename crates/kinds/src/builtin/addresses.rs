@@ -1,5 +1,5 @@
-//! IPAddresses and ServiceCIDRs, as objects. The store allocates the addresses of Services and
-//! reads neither.
+//! IPAddresses and ServiceCIDRs. They are only stored: the allocation of Service addresses reads
+//! neither.
 
 use std::collections::BTreeSet;
 

@@ -127,7 +127,7 @@ pub(super) fn mutating_binding() -> Rules {
     rules
 }
 
-/// The rules of all four kinds. `matching` is the path of their `MatchResources`.
+/// Returns the rules shared by all four kinds. `matching` is the path of their `MatchResources`.
 fn common(policies: GroupResource, matching: &str) -> Rules {
     Rules {
         finalizers: Finalizers::Any,
@@ -233,8 +233,8 @@ impl Strategy for PolicyStrategy {
         object: &mut Value,
         old: &Value,
     ) -> Result<(), Status> {
-        // The status controller leaves the type check to its request, because a controller runs on
-        // the brain's thread.
+        // The type check runs here, as part of the status controller's request, because the
+        // controller itself runs on the control loop's thread.
         let observes = |policy: &Value| {
             policy["status"]["observedGeneration"] == old["metadata"]["generation"]
         };
@@ -322,7 +322,8 @@ fn param_kind(policy: &Value, _: Now) -> Value {
     }
 }
 
-/// Kubernetes prints a selector here in the form of its generated Go code.
+/// Renders the `ParamRef` column. Kubernetes prints a selector here in the format of its generated
+/// Go code.
 fn param_ref(binding: &Value, _: Now) -> Value {
     let reference = &binding["spec"]["paramRef"];
     let selector = match &reference["selector"] {

@@ -80,6 +80,8 @@ impl Strategy for ApiServiceStrategy {
         context: &mut StrategyContext<'_>,
         object: &mut Value,
     ) -> Result<(), Status> {
+        // An APIService without a `service` is served by this server, so its status is known at
+        // once.
         if object["spec"]["service"].is_null() {
             set(object, "status", local_status(context.now.wall));
         }
@@ -124,6 +126,7 @@ fn check_trust(spec: &Value, path: &FieldPath, causes: &mut Causes) {
     let is_local = spec["service"].is_null();
     let bundle = text(spec, "caBundle");
     if is_local && !bundle.is_empty() {
+        // Report the decoded size instead of echoing the whole bundle.
         let size = format!("{} bytes", bundle.trim_end_matches('=').len() * 3 / 4);
         causes.invalid(
             &path.child("caBundle"),

@@ -1,5 +1,5 @@
-//! HorizontalPodAutoscalers. The rules see `autoscaling/v2`; the registry converts a request in
-//! version 1 first.
+//! HorizontalPodAutoscalers. The rules only see `autoscaling/v2`, because the registry converts
+//! `v1` requests first.
 
 use coracle_api::Quantity;
 use coracle_api::json::{items, set, text};
@@ -207,6 +207,7 @@ fn check_maximum(spec: &Value, path: &FieldPath, causes: &mut Causes) {
 
 fn check_group(target: &Value, path: &FieldPath, causes: &mut Causes) {
     let version = text(target, "apiVersion");
+    // ReplicationController is the only scalable kind in the core group, whose name is empty.
     if target["kind"] != "ReplicationController"
         && version
             .split_once('/')
@@ -239,7 +240,7 @@ fn check_type(metric: &Value, path: &FieldPath, causes: &mut Causes) {
         causes.required(&path.child("type"), "must specify a metric source type");
     }
     if source_of(metric).is_none() {
-        // Kubernetes reports it twice.
+        // Kubernetes reports this error twice.
         for _ in 0..2 {
             causes.not_supported(
                 &path.child("type"),

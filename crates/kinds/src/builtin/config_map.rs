@@ -9,9 +9,9 @@ use crate::validation::field::{Causes, FieldPath, same};
 use crate::validation::name::config_key;
 use crate::{descriptions, table};
 
-/// How many bytes the values of a ConfigMap or a Secret have at most, together.
+/// The maximum total size of the values in a ConfigMap or Secret, in bytes.
 pub(crate) const DATA_MAX: usize = 1 << 20;
-/// Why nothing of an immutable ConfigMap or Secret may change.
+/// The error message for a change to an immutable ConfigMap or Secret.
 pub(crate) const IMMUTABLE: &str = "field is immutable when `immutable` is set";
 
 #[derive(Debug)]
@@ -65,14 +65,14 @@ impl Strategy for ConfigMapStrategy {
             size += decoded_len(value);
         }
         if size > DATA_MAX {
-            // The sum belongs to no field, and Kubernetes prints the path without a name like this:
+            // The total size belongs to no single field. Kubernetes prints such a nameless path as
             // `[]`.
             causes.too_long(&FieldPath::default().key(""), DATA_MAX);
         }
     }
 }
 
-/// Refuses changes to the fields of an immutable object, and the removal of the mark.
+/// Rejects changing `fields` or unsetting `immutable` on an immutable object.
 pub(crate) fn check_immutable(object: &Value, old: &Value, fields: &[&str], causes: &mut Causes) {
     if old["immutable"] != true {
         return;
@@ -87,7 +87,7 @@ pub(crate) fn check_immutable(object: &Value, old: &Value, fields: &[&str], caus
     }
 }
 
-/// How many bytes a base64 text stands for.
+/// Returns the decoded length of a Base64 string without decoding it.
 pub(crate) fn decoded_len(value: &Value) -> usize {
     let text = value.as_str().unwrap_or_default();
     text.len() / 4 * 3

@@ -1,4 +1,4 @@
-//! CronJobs. The template of their Jobs gets the checks of a Job, but not its defaults.
+//! CronJobs. The Job template is validated like a Job, but does not get a Job's defaults.
 
 use coracle_api::workload::cron::{Schedule, Zone};
 use coracle_base::Now;
@@ -14,10 +14,10 @@ use crate::validation::field::{Causes, FieldPath};
 use crate::validation::go_value::shown;
 use crate::validation::label::LABEL_SELECTOR;
 
-/// A Job's name has eleven more characters, and must fit into a label.
+/// The maximum name length. A Job's name is eleven characters longer and must fit in a label value.
 const NAME_MAX: usize = 52;
-/// The controller parses the schedule at each reconcile. A list of all values of all fields has
-/// under 500 bytes.
+/// The maximum size of a schedule, which the controller parses on every reconcile. Listing every
+/// value of every field takes less than 500 bytes.
 const SCHEDULE_BYTES_MAX: usize = 4096;
 
 pub(super) fn rules() -> Rules {

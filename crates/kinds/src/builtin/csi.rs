@@ -1,5 +1,5 @@
-//! CSIDrivers, CSINodes, CSIStorageCapacities and VolumeAttachments, as objects. No node calls a
-//! CSI driver.
+//! CSIDrivers, CSINodes, CSIStorageCapacities and VolumeAttachments. They are only stored: no node
+//! calls a CSI driver.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -156,7 +156,7 @@ fn check_driver(spec: &Value, path: &FieldPath, causes: &mut Causes) {
     }
 }
 
-/// Kubernetes misspells the field in this cause.
+/// Rejects a change to `attachRequired`. Kubernetes misspells the field's name in this error.
 fn check_driver_change(spec: &Value, old: &Value, path: &FieldPath, causes: &mut Causes) {
     causes.immutable(
         &path.child("attachedRequired"),
@@ -208,7 +208,7 @@ fn check_topology_keys(driver: &Value, path: &FieldPath, causes: &mut Causes) {
     }
 }
 
-/// Drivers come and go. Of a driver that stays, only `allocatable` changes.
+/// Drivers may be added and removed, but only `allocatable` may change on an existing driver.
 fn check_node_change(spec: &Value, old: &Value, path: &FieldPath, causes: &mut Causes) {
     let before: BTreeMap<_, _> = items(old, "drivers")
         .iter()

@@ -1,6 +1,6 @@
-//! CustomResourceDefinition: defaults, validation, and the start of its deletion.
+//! CustomResourceDefinitions: defaults, validation, and the first step of deletion.
 //!
-//! A controller accepts its names. [`crate::custom`] has the rules of its objects.
+//! A controller accepts a CRD's names. The rules for its custom resources are in [`crate::custom`].
 
 mod schema;
 mod structural;
@@ -23,8 +23,8 @@ use crate::validation::field::{Causes, FieldPath};
 use crate::validation::meta::Finalizers;
 use crate::validation::name::{dns_1035_label, dns_subdomain};
 
-/// How many versions, short names, categories, conditions and columns a definition has at most.
-/// The registry reads most of them on the leader's thread.
+/// The maximum number of versions, short names, categories, conditions or columns in a CRD. The
+/// registry reads most of these lists on the leader's thread.
 const ITEMS_MAX: usize = 64;
 
 pub(super) fn rules() -> Rules {
@@ -81,6 +81,8 @@ impl Strategy for DefinitionStrategy {
         object: &mut Value,
         old: &Value,
     ) -> Result<(), Status> {
+        // A status update is how a client removes a version from `storedVersions` after a
+        // migration, so that path leaves the list alone.
         if context.subresource == "status" {
             restore_metadata(object, old);
         } else {
@@ -133,11 +135,12 @@ impl Strategy for DefinitionStrategy {
 }
 
 fn warn(object: &Value, old: Option<&Value>, subresource: &str) -> Vec<String> {
-    /// Each warning is a header of the response.
+    /// The maximum number of warnings, each of which becomes a response header.
     const WARNINGS_MAX: usize = 16;
     if subresource == "status" {
         return Vec::new();
     }
+    // Warn only about formats that this write introduces.
     let known = old
         .map(|old| schema::unknown_formats(&old["spec"]))
         .unwrap_or_default();
@@ -149,8 +152,8 @@ fn warn(object: &Value, old: Option<&Value>, subresource: &str) -> Vec<String> {
         .collect()
 }
 
-/// Marks a definition as terminating. Its finalizer holds it until the controller has deleted its
-/// objects.
+/// Marks a CRD as terminating. A finalizer keeps the CRD until the controller has deleted its
+/// custom resources.
 pub fn begin_deletion(object: &mut Value, now: Now) {
     let time = now.wall.rfc3339();
     object["metadata"]["deletionTimestamp"] = time.as_str().into();
@@ -178,7 +181,7 @@ fn record_storage_version(object: &mut Value) {
     }
 }
 
-/// The items of a list; none, and an error, beyond [`ITEMS_MAX`].
+/// Returns the items of a list. Beyond [`ITEMS_MAX`], reports an error and returns an empty slice.
 fn bounded<'a>(
     parent: &'a Value,
     field: &str,
@@ -255,7 +258,8 @@ fn check_names(names: &Value, path: &FieldPath, causes: &mut Causes) {
     }
 }
 
-/// The paths are those of Kubernetes' internal type, which has no `webhook`.
+/// Checks `spec.conversion`. Errors use the paths of Kubernetes' internal type, which has no
+/// `webhook` field.
 fn check_conversion(conversion: &Value, path: &FieldPath, causes: &mut Causes) {
     causes.one_of(
         &path.child("strategy"),
@@ -311,8 +315,8 @@ fn is_established(object: &Value) -> bool {
         .is_true()
 }
 
-/// An update may not break the conversion of a CRD that works. Any other CRD may have a placeholder
-/// for its CA.
+/// Rejects an update that breaks the CA bundle of a working CRD. Any other CRD may have a
+/// placeholder as its bundle.
 fn check_ca_bundle(object: &Value, old: &Value, causes: &mut Causes) {
     if let Err(error) = Definition::check_ca_bundle(object)
         && is_established(old)
@@ -331,8 +335,8 @@ fn check_ca_bundle(object: &Value, old: &Value, causes: &mut Causes) {
     }
 }
 
-/// Scope and kind may change until the definition is established, so that a user can resolve a
-/// conflict of names.
+/// Checks the immutable fields. The scope and kind may change until the CRD is established, so that
+/// a user can resolve a name conflict.
 fn check_immutable(object: &Value, old: &Value, causes: &mut Causes) {
     let paths = [
         "spec.scope",

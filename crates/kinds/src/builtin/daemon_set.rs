@@ -15,7 +15,7 @@ use crate::validation::field::{Causes, FieldPath, same};
 use crate::validation::go_value::shown;
 use crate::validation::label::LABEL_SELECTOR;
 
-/// The annotation that counts the changes of the pod template.
+/// The annotation that counts changes to the pod template.
 const TEMPLATE_GENERATION: &str = "deprecated.daemonset.template.generation";
 
 pub(super) fn rules() -> Rules {
@@ -101,7 +101,7 @@ struct DaemonSetStrategy;
 
 impl Strategy for DaemonSetStrategy {
     fn default(&self, object: &mut Value) {
-        // The annotation is a default, so the creator of the set manages it.
+        // Setting the annotation as a default makes the DaemonSet's creator its field manager.
         set_template_generation(object, template_generation(object));
         if object["spec"]["updateStrategy"]["type"] == "RollingUpdate"
             && let Some(rolling) =

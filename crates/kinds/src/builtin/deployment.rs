@@ -39,6 +39,8 @@ const COLUMNS: &[Column] = &[
 
 pub(super) fn rules() -> Rules {
     Rules {
+        // Unlike for most kinds, Kubernetes also bumps a Deployment's generation when its
+        // annotations change.
         generation: Generation::Of(&["spec", "metadata.annotations"]),
         initial_status: Some(json!({})),
         pod_template: Some("/spec/template"),
@@ -127,8 +129,8 @@ fn check_deadline(spec: &Value, path: &FieldPath, causes: &mut Causes) {
     }
 }
 
-/// Checks the selector and the template of a Deployment or a ReplicaSet, and that the one selects
-/// the other.
+/// Checks the selector and template of a Deployment or ReplicaSet, and that the selector matches
+/// the template's labels.
 pub(super) fn check_selector_and_template(spec: &Value, path: &FieldPath, causes: &mut Causes) {
     let selector = &spec["selector"];
     let at = path.child("selector");
@@ -239,7 +241,7 @@ pub(super) fn check_collisions(status: &Value, old: &Value, path: &FieldPath, ca
     }
 }
 
-/// Counts are not negative, and the parts not more than the whole.
+/// Checks that no count in `fields` is negative, and that no count in `parts` exceeds `replicas`.
 pub(super) fn check_counts(
     status: &Value,
     path: &FieldPath,

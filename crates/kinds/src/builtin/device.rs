@@ -1,7 +1,7 @@
-//! The kinds of `resource.k8s.io`, as objects: DeviceClasses here, with the checks that claims and
+//! The kinds of `resource.k8s.io`. This module has DeviceClasses and the checks that claims and
 //! slices share.
 //!
-//! The scheduler allocates no device, so the server compiles the selectors and never evaluates
+//! The scheduler does not allocate devices, so the server compiles selectors but never evaluates
 //! them.
 
 pub(super) mod claim;
@@ -19,9 +19,9 @@ use crate::validation::field::{Causes, FieldPath};
 use crate::validation::name::{dns_subdomain, driver_name, qualified_name};
 use crate::validation::resources::is_native;
 
-/// The most items of most lists in this group.
+/// The maximum length of most lists in this API group.
 const ITEMS_MAX: usize = 32;
-/// The most bytes of an expression, and of a driver's parameters.
+/// The maximum size of an expression or of a driver's parameters, in bytes.
 const TEXT_MAX: usize = 10 << 10;
 
 pub(super) fn class() -> Rules {
@@ -83,6 +83,7 @@ fn check_expression(expression: &Value, path: &FieldPath, causes: &mut Causes) {
         .as_ref()
         .map(coracle_cel::Program::result_type)
     {
+        // Attributes are dynamically typed, so a valid selector may have the type `dyn`.
         Ok(result) if result.is_bool() || *result == Type::DYN => {}
         Ok(result) => causes.invalid(
             path,
@@ -114,7 +115,7 @@ fn check_opaque(data: &Value, path: &FieldPath, causes: &mut Causes) {
     }
 }
 
-/// Subdomains parted by slashes.
+/// Validates a pool name, which consists of DNS subdomains separated by slashes.
 fn pool_name(name: &str) -> Vec<String> {
     name.split('/')
         .map(dns_subdomain)
@@ -122,7 +123,7 @@ fn pool_name(name: &str) -> Vec<String> {
         .unwrap_or_default()
 }
 
-/// The name of an attribute or a capacity: a C identifier, with or without a domain before it.
+/// Validates the name of an attribute or capacity: a C identifier with an optional domain prefix.
 fn attribute_name(name: &str) -> Vec<String> {
     let (mut errors, identifier) = name
         .split_once('/')

@@ -1,4 +1,4 @@
-//! PodDisruptionBudgets. Evictions spend them.
+//! PodDisruptionBudgets, which limit evictions.
 
 use serde_json::{Value, json};
 

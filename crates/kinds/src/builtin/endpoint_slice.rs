@@ -35,7 +35,7 @@ const COLUMNS: &[Column] = &[
 pub(super) fn rules() -> Rules {
     Rules {
         generation: Generation::Of(&["endpoints", "ports", "addressType", "metadata.labels"]),
-        // Kubernetes writes both lists even where there is none.
+        // Kubernetes serializes both lists even when they are null.
         defaults: vec![
             default("endpoints", Value::Null),
             default("ports", Value::Null),
@@ -55,7 +55,7 @@ impl Strategy for EndpointSliceStrategy {
         _context: &mut StrategyContext<'_>,
         object: &mut Value,
     ) -> Result<(), Status> {
-        // Drops a leftover field of an earlier API version.
+        // `deprecatedTopology` is left over from an earlier API version and cannot be set in v1.
         for endpoint in items_mut(object, "endpoints") {
             set(endpoint, "deprecatedTopology", Value::Null);
         }

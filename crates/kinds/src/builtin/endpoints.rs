@@ -1,4 +1,4 @@
-//! Endpoints: the addresses behind a Service, in the old form.
+//! Endpoints: the legacy API for the addresses behind a Service.
 
 use std::net::IpAddr;
 
@@ -57,7 +57,7 @@ impl Strategy for EndpointsStrategy {
     }
 }
 
-/// Every ready address with every port of its subset.
+/// Returns every combination of a ready address and a port in the same subset.
 fn addresses(object: &Value) -> Vec<String> {
     let mut list = Vec::new();
     for subset in items(object, "subsets") {
@@ -126,13 +126,14 @@ fn check_address(address: &Value, path: &FieldPath, causes: &mut Causes) {
     check_endpoint_ip(text(address, "ip"), &at, causes);
 }
 
-/// An address that others can reach: neither unspecified, loopback nor link-local.
+/// Checks that other hosts can reach an address: it must not be unspecified, loopback or
+/// link-local.
 pub(super) fn check_endpoint_ip(address: &str, path: &FieldPath, causes: &mut Causes) {
     let Some(ip) = ip::address(address) else {
         causes.invalid(path, address, "must be a valid IP address");
         return;
     };
-    // `::ffff:127.0.0.1` is the loopback address, too.
+    // Unwrap IPv4-mapped addresses, or `::ffff:127.0.0.1` would pass the loopback check.
     let ip = ip.to_canonical();
     if ip.is_unspecified() {
         causes.invalid(path, address, format!("may not be unspecified ({address})"));

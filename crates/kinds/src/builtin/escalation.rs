@@ -1,8 +1,8 @@
-//! Prevents privilege escalation. The writer of a role must hold its rules, and the writer of a
-//! binding those of its role.
+//! Prevents privilege escalation. A user who writes a role must already hold its permissions, and a
+//! user who writes a binding must hold those of the bound role.
 //!
-//! The verbs `escalate` on the role and `bind` on the role that is bound lift that. Source:
-//! Kubernetes' policy-based storage of roles and bindings.
+//! The verbs `escalate` (for roles) and `bind` (for bindings) on the role lift this restriction.
+//! Source: Kubernetes' policy-based storage of roles and bindings.
 
 use coracle_api::json::text;
 use coracle_api::resources::{CLUSTER_ROLES, ROLES};
@@ -14,16 +14,17 @@ use crate::authorize::{
 };
 use crate::strategy::StrategyContext;
 
-/// The bytes of the single permissions that a role's rules multiply out to.
+/// The maximum memory, in bytes, for expanding a role's rules into individual permissions.
 const PERMISSIONS_BYTES_MAX: usize = 16 << 20;
-/// The bytes of a single permission beside its texts.
+/// The estimated size of one permission in bytes, excluding its strings.
 const PERMISSION_BYTES: usize = 256;
-/// Single permissions times the texts in the user's own rules.
+/// The limit on the number of requested permissions times the number of strings in the user's own
+/// rules.
 const COMPARISONS_MAX: usize = 50_000_000;
-/// The missing permissions that a refusal names.
+/// The maximum number of missing permissions that an error lists.
 const MISSING_SHOWN_MAX: usize = 1_000;
 
-/// Checks a Role or ClusterRole that is written; `old` is there on an update.
+/// Checks a write of a Role or ClusterRole. `old` is `Some` for an update.
 pub(crate) fn check_role(
     context: &StrategyContext<'_>,
     role: &Value,
@@ -46,7 +47,7 @@ pub(crate) fn check_role(
         group: &resource.group,
         resource: &resource.resource,
         namespace,
-        // The name as the path of the request has it: none where the role is new.
+        // Use the name from the request's path, which is empty for a create.
         name: if old.is_some() { name } else { "" },
         ..ResourceAttributes::default()
     };
@@ -55,6 +56,7 @@ pub(crate) fn check_role(
     }
     check_held(context, namespace, &PolicyRule::all_of(role))
         .map_err(|why| Status::forbidden(resource, name, why))?;
+    // An aggregation rule can pull in the rules of any ClusterRole, so it requires all permissions.
     let aggregates = |role: &Value| role["aggregationRule"].is_object();
     if (aggregates(role) || old.is_some_and(aggregates))
         && check_held(context, namespace, &PolicyRule::everything()).is_err()
@@ -65,7 +67,7 @@ pub(crate) fn check_role(
     Ok(())
 }
 
-/// Checks a binding (of this resource) that is written; `old` is there on an update.
+/// Checks a write of a RoleBinding or ClusterRoleBinding. `old` is `Some` for an update.
 pub(crate) fn check_binding(
     context: &StrategyContext<'_>,
     resource: &GroupResource,
@@ -79,7 +81,7 @@ pub(crate) fn check_binding(
     let name = text(&binding["metadata"], "name");
     let namespace = text(&binding["metadata"], "namespace");
     let reference = &binding["roleRef"];
-    // A reference to nothing that could be there is for validation to refuse.
+    // Validation rejects a malformed reference, so there is nothing to check here.
     let Some(key) = role_key(reference, namespace) else {
         return Ok(());
     };
@@ -98,6 +100,7 @@ pub(crate) fn check_binding(
     {
         return Ok(());
     }
+    // A role that does not exist yet could later be created with any rules.
     let Some(role) = context.view.object(&key) else {
         return Err(Status::not_found(&key.resource, &key.name));
     };
@@ -105,7 +108,7 @@ pub(crate) fn check_binding(
         .map_err(|why| Status::forbidden(resource, name, why))
 }
 
-/// Checks that the user holds these rules. The error has Kubernetes' message.
+/// Checks that the user holds these rules. The error is worded as in Kubernetes.
 fn check_held(
     context: &StrategyContext<'_>,
     namespace: &str,
@@ -137,8 +140,8 @@ fn check_held(
     ))
 }
 
-/// Whether an update changes only the fields that garbage collection needs: finalizers and owner
-/// references.
+/// Returns whether an update changes only the fields that garbage collection needs: finalizers and
+/// owner references.
 fn same_but_for_collection(new: &Value, old: &Value) -> bool {
     let without = |object: &Value| {
         let mut object = object.clone();
@@ -157,8 +160,8 @@ fn same_but_for_collection(new: &Value, old: &Value) -> bool {
     without(new) == without(old)
 }
 
-/// Whether `uncovered` would take too much memory or time: a rule stands for the product of its
-/// lists.
+/// Returns whether `uncovered` would take too much memory or time. Each rule expands to the
+/// Cartesian product of its lists.
 fn is_too_costly(held: &[PolicyRule], wanted: &[PolicyRule]) -> bool {
     fn lists(rule: &PolicyRule) -> [&[String]; 5] {
         [

@@ -12,12 +12,12 @@ use crate::validation::meta::Finalizers;
 use crate::validation::name::{NameRule, dns_subdomain, qualified_name};
 use crate::{descriptions, table};
 
-/// The strategy of Events; both are stored in the form of the core group.
+/// The strategy for each of the two Event APIs. Both store Events in the core group's format.
 #[derive(Debug)]
 pub(crate) enum EventStrategy {
-    /// Of the core group, where old clients may write unchecked fields.
+    /// The core group, which validates little for the sake of old clients.
     Core,
-    /// An Event of `events.k8s.io`, which has rules.
+    /// `events.k8s.io`, which validates strictly.
     Events,
 }
 
@@ -65,7 +65,7 @@ pub(super) fn rules(kind: EventStrategy) -> Rules {
             default("source", json!({})),
             default("reportingComponent", ""),
             default("reportingInstance", ""),
-            // Kubernetes writes an unknown time as null.
+            // Kubernetes serializes an unset time as null.
             default("eventTime", Value::Null),
             default("firstTimestamp", Value::Null),
             default("lastTimestamp", Value::Null),
@@ -88,6 +88,8 @@ impl Strategy for EventStrategy {
         let involved = text(&object["involvedObject"], "namespace");
         let path = FieldPath::new("involvedObject").child("namespace");
         let timed = !object["eventTime"].is_null();
+        // An Event with an `eventTime` follows the newer, looser rule. An Event about a
+        // cluster-scoped object belongs in a system namespace.
         let fits = if !involved.is_empty() {
             timed || namespace == involved
         } else if timed {
@@ -200,7 +202,7 @@ fn check_new_style(object: &Value, causes: &mut Causes) {
     }
 }
 
-/// A new Event of `events.k8s.io` leaves the fields of the old form alone.
+/// Checks a new `events.k8s.io` Event, which must leave the deprecated fields unset.
 fn check_created(object: &Value, causes: &mut Causes) {
     const OLD: &str = "needs to be unset";
     check_series(object, causes);

@@ -1,5 +1,5 @@
-//! FlowSchemas and PriorityLevelConfigurations, as objects. The server does not queue requests by
-//! them.
+//! FlowSchemas and PriorityLevelConfigurations. They are only stored: the server does not use them
+//! to queue requests.
 
 use coracle_api::json::{condition, items, text};
 use coracle_base::Now;
@@ -423,6 +423,8 @@ fn check_response(response: &Value, path: &FieldPath, causes: &mut Causes) {
                 format!("should not be greater than queues ({queues})"),
             );
         }
+        // Kubernetes' shuffle sharding picks all of a flow's queues from one hash, which must have
+        // enough bits.
         _ if (queues as f64).log2() * hand as f64 > HASH_BITS_MAX => {
             let why = format!(
                 "required entropy bits of deckSize {queues} and handSize {hand} should not be greater than 60"

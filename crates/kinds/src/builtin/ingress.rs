@@ -103,6 +103,7 @@ impl Strategy for IngressStrategy {
         check_spec(spec, &path, causes);
         let annotation = &object["metadata"]["annotations"][CLASS_ANNOTATION];
         let class = &spec["ingressClassName"];
+        // As in Kubernetes, the two only have to agree on creation.
         if old.is_none() && annotation.is_string() && class.is_string() && annotation != class {
             let at = FieldPath::new("annotations").child(CLASS_ANNOTATION);
             causes.invalid(
@@ -127,8 +128,8 @@ impl Strategy for IngressStrategy {
     }
 }
 
-/// Refuses a newly claimed host of another namespace. The controller prefers the older Ingress, so
-/// an update of an old one would take the host.
+/// Rejects a newly claimed host that belongs to another namespace. The controller prefers the older
+/// Ingress, so updating an old one could otherwise take over the host.
 fn check_hosts(context: &StrategyContext<'_>, object: &Value, old: &Value) -> Result<(), Status> {
     let view = context.view;
     let (hosts, served) = Hosts::of(
@@ -138,9 +139,11 @@ fn check_hosts(context: &StrategyContext<'_>, object: &Value, old: &Value) -> Re
     );
     let [new, old] = [object, old].map(|value| Claim::deserialize(value).unwrap_or_default());
     let metadata = &object["metadata"];
+    // Only newly added hosts are checked, so an existing conflict does not block other updates.
     let added = &hosts.claimed_by(&new) - &hosts.claimed_by(&old);
     let namespace = text(metadata, "namespace");
-    // A new wildcard would keep another namespace from its own domain.
+    // A new wildcard that covers another namespace's host would lock that namespace out of its own
+    // domain.
     let is_new_wildcard =
         |host: &&str| host.starts_with('*') && hosts.owner(host) != Some(namespace);
     let wildcards: BTreeSet<&str> = added.iter().copied().filter(is_new_wildcard).collect();
@@ -172,7 +175,8 @@ fn check_hosts(context: &StrategyContext<'_>, object: &Value, old: &Value) -> Re
     }
 }
 
-/// The newest of the classes that are the default, as admission chooses it.
+/// Returns the name of the newest default IngressClass, which is the one that Kubernetes' admission
+/// picks.
 fn default_class(context: &StrategyContext<'_>) -> Value {
     let classes = context.view.list(&INGRESS_CLASSES, None);
     let defaults = classes.filter(|class| {

@@ -10,7 +10,7 @@ use crate::table;
 use crate::validation::field::{Causes, FieldPath};
 use crate::validation::name::{dns_label, dns_subdomain, domain_prefixed_path, path_segment_name};
 
-/// How long the name of a controller may be.
+/// The maximum length of a controller name, in bytes.
 const CONTROLLER_MAX: usize = 250;
 
 const COLUMNS: &[Column] = &[

@@ -17,8 +17,8 @@ use crate::table;
 use crate::table::{AGE, NAME, text_column};
 
 const UID_LABEL: &str = "batch.kubernetes.io/controller-uid";
-/// The labels that the server gives the pod template, each with the field of the Job's metadata
-/// that it repeats.
+/// The labels that the server adds to the pod template, each with the metadata field of the Job
+/// that supplies its value.
 const LABELS: [(&str, &str); 4] = [
     ("controller-uid", "uid"),
     ("job-name", "name"),
@@ -85,10 +85,13 @@ impl Strategy for JobStrategy {
         let Some(spec) = object_mut(object, "spec") else {
             return;
         };
+        // `completions` defaults to 1 only if `parallelism` is unset too. Otherwise the Job is a
+        // work queue.
         if spec["parallelism"].is_null() {
             coracle_api::json::default(spec, "completions", 1);
             set(spec, "parallelism", 1);
         }
+        // With a per-index limit, the Job-wide limit is effectively disabled by default.
         let limit = if spec["backoffLimitPerIndex"].is_null() {
             6
         } else {
@@ -108,6 +111,8 @@ impl Strategy for JobStrategy {
         _context: &mut StrategyContext<'_>,
         object: &mut Value,
     ) -> Result<(), Status> {
+        // The selector is generated from the UID, so it cannot match another Job's pods. That has
+        // to wait until now, when the UID is known.
         if object["spec"]["manualSelector"] != true {
             let mut label = |within: &[&str], name: &str, source: &str| {
                 let to = object["metadata"][source].clone();
@@ -138,7 +143,7 @@ impl Strategy for JobStrategy {
     }
 }
 
-/// Whether the Job has a true condition of this type.
+/// Returns whether the Job has a condition of this type with the status `True`.
 fn holds(job: &Value, name: &str) -> bool {
     items(&job["status"], "conditions")
         .iter()

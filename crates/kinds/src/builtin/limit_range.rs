@@ -1,4 +1,4 @@
-//! LimitRanges as objects. Admission applies them.
+//! LimitRange objects. Admission control enforces them.
 
 use std::collections::BTreeSet;
 
@@ -14,8 +14,8 @@ use crate::validation::name::qualified_name;
 use crate::validation::resources::{check_name, check_resource_name, is_native};
 
 const RATIO: &str = "maxLimitRequestRatio";
-/// Amounts that must ascend: the lower list, the higher list, the list that a cause names, and the
-/// list whose value it shows.
+/// Pairs of amounts that must be in ascending order. Each entry has the lower list, the higher
+/// list, the list that the error names, and the list whose value the error shows.
 const ORDER: [[&str; 4]; 6] = [
     ["min", "max", "min", "min"],
     ["min", "defaultRequest", "defaultRequest", "defaultRequest"],
@@ -50,6 +50,8 @@ impl Strategy for LimitRangeStrategy {
             .iter_mut()
             .filter(|item| item["type"] == "Container")
         {
+            // The order matters: a `default` taken from `max` goes on to become the
+            // `defaultRequest`, and `min` is only the last resort.
             for (from, to) in [
                 ("max", "default"),
                 ("default", "defaultRequest"),

@@ -1,4 +1,4 @@
-//! NodeMetrics and PodMetrics: their Tables. These kinds are neither written nor stored.
+//! The table columns of NodeMetrics and PodMetrics. These kinds are never written or stored.
 
 use coracle_api::Quantity;
 use coracle_api::json::items;

@@ -13,7 +13,7 @@ use crate::validation::name::{NameRule, qualified_name};
 
 /// Namespaces that the cluster itself needs.
 const PROTECTED: [&str; 3] = ["default", "kube-system", "kube-public"];
-/// The finalizer that keeps a namespace until its content is gone.
+/// The finalizer that keeps a namespace until its contents have been deleted.
 const KUBERNETES: &str = "kubernetes";
 
 #[derive(Debug)]
@@ -45,7 +45,7 @@ pub(super) fn rules() -> Rules {
 impl Strategy for NamespaceStrategy {
     fn default(&self, object: &mut Value) {
         let name = text(&object["metadata"], "name").to_owned();
-        // A generated name is not known yet when defaults are set for the first time.
+        // A generated name is not known yet when defaults are first applied.
         if !name.is_empty()
             && let Some(labels) =
                 object_mut(object, "metadata").and_then(|metadata| object_mut(metadata, "labels"))
@@ -63,6 +63,7 @@ impl Strategy for NamespaceStrategy {
         _context: &mut StrategyContext<'_>,
         object: &mut Value,
     ) -> Result<(), Status> {
+        // Apply the defaults again, now that a generated name is known.
         self.default(object);
         set(object, "status", json!({"phase": "Active"}));
         include(&mut object["spec"], "finalizers", KUBERNETES);
@@ -75,6 +76,7 @@ impl Strategy for NamespaceStrategy {
         object: &mut Value,
         old: &Value,
     ) -> Result<(), Status> {
+        // The spec holds only finalizers, so only `/finalize` may change it.
         match context.subresource {
             "status" => restore(object, old, "spec"),
             "finalize" => restore(object, old, "status"),
@@ -99,7 +101,7 @@ impl Strategy for NamespaceStrategy {
         }
         let path = FieldPath::new("spec").child("finalizers");
         for (index, finalizer) in items(&object["spec"], "finalizers").iter().enumerate() {
-            // Only `/finalize` says which finalizer it is.
+            // Only errors from `/finalize` include the finalizer's index.
             let path = if old.is_some() && subresource == "finalize" {
                 path.index(index)
             } else {
@@ -130,6 +132,7 @@ impl Strategy for NamespaceStrategy {
 
 fn check_phase(object: &Value, causes: &mut Causes) {
     let phase = text(&object["status"], "phase");
+    // The capital letter matches Kubernetes' error.
     let path = FieldPath::new("status").child("Phase");
     if object["metadata"]["deletionTimestamp"].is_null() {
         if phase != "Active" {

@@ -25,12 +25,12 @@ use crate::{descriptions, table};
 #[derive(Debug)]
 struct NodeStrategy;
 
-/// The name of the pool of pod ranges; a value is the first address of a range.
+/// The name of the pool of pod CIDRs. Each value is the first address of a range.
 pub(crate) const POD_RANGES: &str = "pod-ranges";
-/// How many bits of a node's pod range are fixed.
+/// The prefix length of a node's pod CIDR.
 const POD_RANGE_PREFIX: u8 = 24;
-/// In a cluster of more nodes, a new fake Node gets its range from [`fake_ranges`], and leaves the
-/// cluster's range to real nodes.
+/// In a cluster with more nodes than this, a new fake Node gets its range from [`fake_ranges`],
+/// which leaves the cluster's range to real nodes.
 const FEW_NODES: usize = 64;
 const ROLE_PREFIX: &str = "node-role.kubernetes.io/";
 
@@ -105,6 +105,7 @@ impl Strategy for NodeStrategy {
         let Some(spec) = object_mut(object, "spec") else {
             return Ok(());
         };
+        // The taint keeps pods off a new node until it is known to be ready.
         if !items(spec, "taints")
             .iter()
             .any(|taint| text(taint, "key") == NOT_READY && text(taint, "effect") == "NoSchedule")
@@ -133,7 +134,7 @@ impl Strategy for NodeStrategy {
         let Some(spec) = object_mut(object, "spec") else {
             return Ok(());
         };
-        // A client that replaces a node need not know its assigned range.
+        // Keep the assigned range if a client replaces the node without specifying it.
         if text(spec, "podCIDR").is_empty() && items(spec, "podCIDRs").is_empty() {
             for field in ["podCIDR", "podCIDRs"] {
                 restore(spec, &old["spec"], field);
@@ -188,7 +189,8 @@ impl Strategy for NodeStrategy {
         object: &Value,
         old: Option<&Value>,
     ) -> Vec<DeferredOp> {
-        // In Kubernetes a controller gives out the ranges.
+        // In Kubernetes a controller assigns the ranges, so none are assigned when controllers are
+        // disabled.
         if !context.components.controllers {
             return Vec::new();
         }
@@ -197,8 +199,8 @@ impl Strategy for NodeStrategy {
             .first()
             .and_then(Value::as_str)
             .unwrap_or_default();
-        // A range that is not the cluster's to give is the user's own business, and so is one that
-        // is smaller than those it gives.
+        // A range that the user chose is reserved in the pool, unless it lies outside the cluster's
+        // range or is smaller than the ranges that the pool hands out.
         let wants = match parse_range(given) {
             None => vec![Want::Any],
             Some(range) if old.is_none() => {
@@ -290,7 +292,7 @@ fn roles(object: &Value) -> String {
     table::or(&roles.join(","), "<none>").to_owned()
 }
 
-/// `podCIDR` is an old name of the first of `podCIDRs`: where they differ, the old name wins.
+/// Keeps the legacy `podCIDR` in sync with the first of `podCIDRs`. If they differ, `podCIDR` wins.
 fn mirror_pod_ranges(spec: &mut Value) {
     let first = items(spec, "podCIDRs")
         .first()
@@ -326,7 +328,7 @@ fn check_resources(status: &Value, causes: &mut Causes) {
     }
 }
 
-/// A node has a range of each family at the most.
+/// Checks that a node has at most one range per IP family.
 fn check_pod_ranges(ranges: &[Value], path: &FieldPath, causes: &mut Causes) {
     for (index, range) in ranges.iter().enumerate() {
         check_range(
@@ -356,7 +358,7 @@ fn check_update(spec: &Value, old: &Value, path: &FieldPath, causes: &mut Causes
     }
 }
 
-/// The pool whose values are the numbers of the pod range's addresses that start a node's range.
+/// Returns the pool of pod CIDRs. Its values are addresses in the cluster's pod range, as numbers.
 fn pod_ranges(ranges: &Ranges) -> Pool {
     let first = u64::from(u32::from(ranges.pod_network));
     let size = 1u64 << (32 - ranges.pod_prefix.min(POD_RANGE_PREFIX));
@@ -367,13 +369,13 @@ fn pod_ranges(ranges: &Ranges) -> Pool {
     }
 }
 
-/// [`FEW_NODES`], or a quarter of the ranges where the cluster has less room.
+/// Returns [`FEW_NODES`], or a quarter of the available ranges if that is less.
 fn few_nodes(ranges: &Ranges) -> usize {
     FEW_NODES.min((1_usize << POD_RANGE_PREFIX.saturating_sub(ranges.pod_prefix)) / 4)
 }
 
-/// The pool of 240.0.0.0/8. RFC 1112 reserves these addresses, so a fake pod's address names no
-/// machine.
+/// Returns the pool for 240.0.0.0/8. RFC 1112 reserves these addresses, so a fake pod's address
+/// never belongs to a real machine.
 fn fake_ranges() -> Pool {
     Pool {
         name: "fake-pod-ranges".into(),
@@ -382,8 +384,8 @@ fn fake_ranges() -> Pool {
     }
 }
 
-/// The values of the pool that make up a range of the cluster's: one, or more for a wider one; none
-/// for any other range.
+/// Returns the pool values that a range occupies: one per node-sized block, or none if the range is
+/// not one that the pool manages.
 fn parts(ranges: &Ranges, (first, prefix): (Ipv4Addr, u8)) -> impl Iterator<Item = u64> + use<> {
     let pool = pod_ranges(ranges);
     let value = u64::from(u32::from(first));
@@ -476,7 +478,7 @@ mod tests {
             held("10.42.4.0/22"),
             [first, first + 256, first + 512, first + 768]
         );
-        // The last is wider than the cluster's own range, and part of it.
+        // The last one is wider than the cluster's range and overlaps it.
         for foreign in ["192.0.2.0/24", "10.42.4.0/25", "10.42.0.0/15"] {
             assert!(held(foreign).is_empty(), "{foreign}");
         }

@@ -20,7 +20,7 @@ use crate::validation::placement::check_node_selector;
 use crate::validation::resources::quantity_text;
 use crate::validation::volume::{check_no_backsteps, check_source};
 
-/// The sources of a volume, in the order in which Kubernetes looks for them.
+/// The volume sources, in the order in which Kubernetes checks them.
 const SOURCES: [&str; 22] = [
     "hostPath",
     "gcePersistentDisk",
@@ -95,7 +95,7 @@ pub(super) fn rules() -> Rules {
             default("spec.hostPath.type", ""),
             default_zero("status.phase", "Pending"),
         ],
-        // Kubernetes reports each cause of an update twice.
+        // On an update, Kubernetes reports each error twice.
         fields: vec![field(
             "spec",
             [Fields(spec.clone()), OnUpdate(spec), Change(check_change)],
@@ -174,6 +174,7 @@ impl Strategy for VolumeStrategy {
         if status[TIME].is_null() {
             restore(status, old, TIME);
         }
+        // Record the time of a phase change, unless the client supplied its own.
         if status["phase"] != old["phase"] && status[TIME] == old[TIME] {
             set(status, TIME, context.now.wall.rfc3339());
         }
@@ -275,8 +276,8 @@ fn check_sources(spec: &Value, path: &FieldPath, causes: &mut Causes) {
     }
 }
 
-/// The old spec of a local volume with the new spec's node. Such a volume may change its node
-/// together with its affinity.
+/// If the update moves a local volume to another node, returns the old spec as it would be after
+/// the move. Such a volume may change its node and its affinity together.
 fn after_move(spec: &Value, old: &Value) -> Option<Value> {
     let node = spec["csi"]["volumeAttributes"]["node"].as_str()?;
     let before = &old["csi"]["volumeAttributes"]["node"];
@@ -289,6 +290,7 @@ fn after_move(spec: &Value, old: &Value) -> Option<Value> {
 }
 
 fn check_change(spec: &Value, old: &Value, path: &FieldPath, causes: &mut Causes) {
+    // Comparing with the moved spec exempts a move, and nothing else, from the immutability checks.
     let moved = after_move(spec, old);
     let old = moved.as_ref().unwrap_or(old);
     if SOURCES

@@ -1,4 +1,4 @@
-//! PersistentVolumeClaims, with the admission that gives them the default class and guards their
+//! PersistentVolumeClaims, including the admission steps that assign the default class and restrict
 //! expansion.
 
 use coracle_api::json::{include, restore, set, text};
@@ -94,6 +94,7 @@ impl Strategy for ClaimStrategy {
         old: &Value,
     ) -> Result<(), Status> {
         align_sources(&mut object["spec"]);
+        // The rest only applies to expanding a bound claim, which its StorageClass must allow.
         if old["status"]["phase"] != "Bound"
             || PersistentVolumeClaim(object).requested() <= PersistentVolumeClaim(old).requested()
         {
@@ -122,7 +123,8 @@ impl Strategy for ClaimStrategy {
     }
 }
 
-/// Drops the sources that Kubernetes drops, and mirrors `dataSource` and `dataSourceRef`.
+/// Drops the data sources that Kubernetes drops, and keeps `dataSource` and `dataSourceRef` in
+/// sync.
 fn align_sources(spec: &mut Value) {
     if !text(&spec["dataSourceRef"], "namespace").is_empty() {
         set(spec, "dataSourceRef", Value::Null);
@@ -149,6 +151,7 @@ fn capacity(claim: &Value, _now: Now) -> Value {
 }
 
 fn check_change(claim: &Value, old: &Value, _root: &FieldPath, causes: &mut Causes) {
+    // Undo each permitted change in a copy of the spec. Any remaining difference is forbidden.
     let mut spec = claim["spec"].clone();
     let before = &old["spec"];
     for settable in ["volumeName", "storageClassName"]
@@ -186,6 +189,7 @@ fn check_change(claim: &Value, old: &Value, _root: &FieldPath, causes: &mut Caus
         let path = FieldPath::new("metadata.annotations").key(BETA_STORAGE_CLASS_ANNOTATION);
         causes.invalid(&path, storage::class_name(claim), "field is immutable");
     }
+    // A request may shrink to retry a failed expansion, but must stay above the actual capacity.
     if PersistentVolumeClaim(claim).requested() < PersistentVolumeClaim(old).requested()
         && Some(PersistentVolumeClaim(claim).requested())
             <= Quantity::of(&old["status"]["capacity"]["storage"])

@@ -41,7 +41,7 @@ const SELECTABLE: &[&str] = &[
     "status.podIPs",
 ];
 
-/// Binding a pod to a node does not count as a change of its spec.
+/// Returns whether the spec changed. Binding the pod to a node does not count.
 fn spec_changed(new: &Value, old: &Value) -> bool {
     let asked = |pod| entries(pod, "spec").filter(|(name, _)| *name != "nodeName");
     asked(new).count() != asked(old).count()
@@ -107,7 +107,7 @@ impl Strategy for PodStrategy {
                 for field in ["ownerReferences", "deletionTimestamp"] {
                     restore(&mut object["metadata"], &old["metadata"], field);
                 }
-                // A node that rejects a pod writes a status of its own without it.
+                // A node that rejects a pod writes a fresh status without the QoS class.
                 if text(&object["status"], "qosClass").is_empty() {
                     restore(&mut object["status"], &old["status"], "qosClass");
                 }
@@ -122,6 +122,7 @@ impl Strategy for PodStrategy {
             _ => {
                 restore(object, old, "status");
                 admission::add_default_tolerations(context, object);
+                // Admission set these fields, so a client that replaces the pod may omit them.
                 for field in ["priority", "preemptionPolicy"] {
                     if object["spec"][field].is_null() {
                         restore(&mut object["spec"], &old["spec"], field);
@@ -144,8 +145,8 @@ impl Strategy for PodStrategy {
         let annotations = &object["metadata"]["annotations"];
         let at = || FieldPath::new("metadata").child("annotations");
         if let Some(old) = old {
-            // The right to label a pod or to write its status must not give it a Secret, or further
-            // hosts.
+            // Permission to label a pod or write its status must not be enough to give it access to
+            // a Secret or to more hosts.
             for name in outgoing::ANNOTATIONS {
                 if annotations[name] != old["metadata"]["annotations"][name] {
                     causes.forbidden(
@@ -217,7 +218,7 @@ impl Strategy for PodStrategy {
 }
 
 fn warn(object: &Value, old: Option<&Value>, _subresource: &str) -> Vec<String> {
-    // People seldom change pods; programs do all the time.
+    // Warn only on creation: updates mostly come from programs, and nobody would read the warnings.
     if old.is_none() {
         warnings::of_pod(object)
     } else {
@@ -225,7 +226,8 @@ fn warn(object: &Value, old: Option<&Value>, _subresource: &str) -> Vec<String> 
     }
 }
 
-/// The images of a pod's own containers and volumes; a template's may still be completed.
+/// Checks the images of a pod's containers and volumes. Templates skip this check, because their
+/// images may be filled in later.
 fn check_images(spec: &Value, path: &FieldPath, causes: &mut Causes) {
     for (volume, at) in path.items(spec, "volumes") {
         if volume["image"].is_object() && text(&volume["image"], "reference").is_empty() {
@@ -244,7 +246,7 @@ fn check_images(spec: &Value, path: &FieldPath, causes: &mut Causes) {
     });
 }
 
-/// A pod's first address, empty where it has none yet.
+/// Returns a pod's first IP address, or an empty string if it has none yet.
 fn pod_ip(object: &Value) -> &str {
     let status = &object["status"];
     items(status, "podIPs")

@@ -16,9 +16,9 @@ use crate::{descriptions, table};
 #[derive(Debug)]
 struct PriorityClassStrategy;
 
-/// The highest priority that users may give.
+/// The highest priority of a user-defined class.
 const USER_MAX: i64 = 1_000_000_000;
-/// The classes of the cluster's own pods, which are there without an object.
+/// The system classes, which are available even without a PriorityClass object.
 const BUILT_IN: [(&str, i64); 2] = [
     ("system-node-critical", 2 * USER_MAX + 1000),
     ("system-cluster-critical", 2 * USER_MAX),
@@ -100,7 +100,8 @@ impl Strategy for PriorityClassStrategy {
     }
 }
 
-/// The class of pods that name none: the least of those marked as default.
+/// Returns the class for pods that specify none. If several are marked as the default, the lowest
+/// priority wins.
 pub(super) fn default_class(view: &View) -> Option<Arc<Value>> {
     let classes = view
         .list(&resources::PRIORITY_CLASSES, None)
@@ -109,7 +110,7 @@ pub(super) fn default_class(view: &View) -> Option<Arc<Value>> {
     defaults.min_by_key(|class| class["value"].as_i64().unwrap_or(0))
 }
 
-/// A class that needs no object.
+/// Returns the system class with this name, if there is one.
 pub(super) fn built_in(name: &str) -> Option<Value> {
     let (name, value) = BUILT_IN.into_iter().find(|(class, _)| *class == name)?;
     Some(

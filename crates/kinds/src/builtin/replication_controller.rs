@@ -1,4 +1,5 @@
-//! ReplicationControllers: ReplicaSets whose selector is a map of labels, and may change.
+//! ReplicationControllers. They work like ReplicaSets, but their selector is a plain label map and
+//! is mutable.
 
 use serde_json::Value;
 

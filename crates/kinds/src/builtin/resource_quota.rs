@@ -1,4 +1,4 @@
-//! ResourceQuotas as objects. Admission enforces them.
+//! ResourceQuota objects. Admission control enforces them.
 
 use coracle_api::cluster::quota::resource_of;
 use coracle_api::json::{entries, items, text};
@@ -20,7 +20,7 @@ const OF_PODS: &[&str] = &[
     "limits.cpu",
     "limits.memory",
 ];
-/// Each scope, with the standard names that a quota of that scope may limit.
+/// Each scope, with the standard resources that a quota of that scope may limit.
 const SCOPES: [(&str, &[&str]); 7] = [
     ("BestEffort", &["pods"]),
     ("NotBestEffort", OF_PODS),
@@ -101,7 +101,7 @@ fn limitable(scope: &str) -> Option<&'static [&'static str]> {
         .find_map(|(known, names)| (known == scope).then_some(names))
 }
 
-/// Checks that the scopes suit the limited names and each other.
+/// Checks that the scopes are compatible with the limited resources and with each other.
 fn check_together(
     spec: &Value,
     scopes: &[&str],
@@ -109,7 +109,7 @@ fn check_together(
     path: &FieldPath,
     causes: &mut Causes,
 ) {
-    // Each cause repeats the whole value.
+    // Limit the number of causes, because each one repeats the whole value.
     const SHOWN_MAX: usize = 8;
     let standard = || {
         entries(spec, "hard").filter(|(name, _)| !name.contains('/') && resource_of(name).is_some())

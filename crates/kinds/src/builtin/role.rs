@@ -13,12 +13,10 @@ use crate::validation::field::{Causes, FieldPath};
 use crate::validation::label::check_selector;
 use crate::validation::name::NameRule;
 
-/// The strategy of Roles and of ClusterRoles, which differ in where their rules hold.
+/// The strategy for Roles and ClusterRoles, which differ in the scope of their rules.
 #[derive(Debug)]
 pub(crate) enum RoleStrategy {
-    /// Rules of one namespace.
     Role,
-    /// Rules of the cluster, or of any namespace.
     ClusterRole,
 }
 

@@ -15,15 +15,13 @@ use crate::table;
 use crate::validation::field::{Causes, FieldPath};
 use crate::validation::name::{NameRule, Prefix, dns_subdomain};
 
-/// The group of roles, and of users and groups as subjects.
+/// The API group of roles, and of `User` and `Group` subjects.
 const GROUP: &str = "rbac.authorization.k8s.io";
 
-/// The strategy of RoleBindings and of ClusterRoleBindings, which differ in where they hold.
+/// The strategy for RoleBindings and ClusterRoleBindings, which differ in their scope.
 #[derive(Debug)]
 pub(crate) enum RoleBindingStrategy {
-    /// In one namespace.
     RoleBinding,
-    /// In the whole cluster.
     ClusterRoleBinding,
 }
 
@@ -111,6 +109,8 @@ impl Strategy for RoleBindingStrategy {
         for (index, subject) in items(object, "subjects").iter().enumerate() {
             self.check_subject(subject, &FieldPath::new("subjects").index(index), causes);
         }
+        // Otherwise anyone who may update a binding could give all of its subjects a different
+        // role.
         if let Some(old) = old
             && object["roleRef"] != old["roleRef"]
         {

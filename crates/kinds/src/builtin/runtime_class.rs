@@ -16,7 +16,7 @@ use crate::validation::name::dns_label;
 use crate::validation::placement::check_tolerations;
 use crate::validation::resources::check_overhead;
 
-// Kubernetes looks for the description of the second column where there is none.
+// The second column has no description, because Kubernetes looks it up in the wrong place.
 const COLUMNS: &[Column] = &[
     table::NAME,
     table::column("Handler", "string", "").showing(Cell::Field("handler")),

@@ -63,7 +63,8 @@ impl Strategy for BindingStrategy {
         let at = FieldPath::new("metadata");
         check_labels(&metadata["labels"], &at.child("labels"), causes);
         check_annotations(&metadata["annotations"], &at.child("annotations"), causes);
-        // The pod gets the annotations of its binding, and these are fixed at its creation.
+        // A binding's annotations are copied to the pod, and these ones must not change after the
+        // pod is created.
         for name in outgoing::ANNOTATIONS
             .into_iter()
             .filter(|name| !metadata["annotations"][name].is_null())

@@ -43,6 +43,8 @@ pub(super) fn rules() -> Rules {
 impl Strategy for SecretStrategy {
     fn default(&self, object: &mut Value) {
         default_zero(object, "type", "Opaque");
+        // `stringData` is write-only. Its entries are merged into `data`, where they replace
+        // existing keys.
         let Some(Value::Object(clear)) = object
             .as_object_mut()
             .and_then(|map| map.remove("stringData"))
@@ -90,7 +92,7 @@ fn warn(object: &Value, _old: Option<&Value>, _subresource: &str) -> Vec<String>
     }
 }
 
-/// Secrets of a known type have keys that they need.
+/// Checks that a Secret of a well-known type has the keys that the type requires.
 fn check_type(object: &Value, path: &FieldPath, causes: &mut Causes) {
     let has = |key: &str| object["data"].get(key).is_some();
     match text(object, "type") {
@@ -135,7 +137,8 @@ fn check_json(object: &Value, key: &str, path: &FieldPath, causes: &mut Causes) 
     }
 }
 
-/// A defect of the certificate and the key of a TLS Secret, as far as their PEM blocks show it.
+/// Warns about a malformed certificate or key in a TLS Secret, judging only by the types of its PEM
+/// blocks.
 fn tls_warning(object: &Value) -> Option<String> {
     let types = |key: &str| {
         let bytes = BASE64_STANDARD

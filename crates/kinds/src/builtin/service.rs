@@ -21,7 +21,7 @@ use crate::{descriptions, table};
 #[derive(Debug)]
 struct ServiceStrategy;
 
-/// How long a client stays with a pod by default, in seconds: three hours.
+/// The default session affinity timeout in seconds (three hours).
 const AFFINITY_SECONDS: i64 = 10_800;
 
 const COLUMNS: &[Column] = &[
@@ -111,6 +111,8 @@ impl Strategy for ServiceStrategy {
         let (Some(spec), was) = (object_mut(object, "spec"), &old["spec"]) else {
             return Ok(());
         };
+        // The order matters: carry over the omitted values first, so that the later steps do not
+        // treat them as cleared.
         carry_over(spec, was);
         normalize_cluster_ips(spec, was);
         drop_what_no_longer_applies(spec, was);
@@ -189,7 +191,7 @@ fn is_headless(spec: &Value) -> bool {
     items(spec, "clusterIPs").len() == 1 && spec["clusterIPs"][0] == "None"
 }
 
-/// A client that replaces a Service need not know its assigned addresses and ports.
+/// Keeps the assigned addresses and ports if a client replaces a Service without specifying them.
 fn carry_over(spec: &mut Value, old: &Value) {
     if needs_cluster_ip(old) && needs_cluster_ip(spec) {
         if text(spec, "clusterIP").is_empty() {
@@ -205,6 +207,8 @@ fn carry_over(spec: &mut Value, old: &Value) {
         }
     }
     if needs_node_port(old) && needs_node_port(spec) {
+        // Ports are matched by name. An old node port is not reused if another port now asks for
+        // it.
         let mut used: Vec<Value> = items(spec, "ports")
             .iter()
             .map(|port| port["nodePort"].clone())
@@ -233,7 +237,8 @@ fn carry_over(spec: &mut Value, old: &Value) {
     }
 }
 
-/// A change of either `clusterIP` or `clusterIPs` applies to both.
+/// Applies a change of `clusterIP` to `clusterIPs`, and clears `clusterIP` if `clusterIPs` was
+/// cleared.
 fn normalize_cluster_ips(spec: &mut Value, old: &Value) {
     let same_one = same(&spec["clusterIP"], &old["clusterIP"]);
     let same_list = same(&spec["clusterIPs"], &old["clusterIPs"]);
@@ -268,8 +273,8 @@ fn drop_what_no_longer_applies(spec: &mut Value, old: &Value) {
         drop_unchanged(spec, &["ipFamilyPolicy"]);
         drop_unchanged(spec, &["internalTrafficPolicy"]);
     }
-    // Ports may come and go in the same change, but none may ask for a node port that was not
-    // there.
+    // The same update may add or remove ports. If one of them asks for a new node port, keep the
+    // node ports so that validation sees the request.
     let had = |port: &Value| {
         items(old, "ports")
             .iter()

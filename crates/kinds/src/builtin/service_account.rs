@@ -25,6 +25,7 @@ impl Strategy for ServiceAccountStrategy {
         _context: &mut StrategyContext<'_>,
         object: &mut Value,
     ) -> Result<(), Status> {
+        // As in Kubernetes, a reference to a Secret keeps only its name.
         for secret in items_mut(object, "secrets") {
             *secret = match text(secret, "name") {
                 "" => json!({}),

@@ -1,5 +1,5 @@
-//! CertificateSigningRequests: the requesting user, the approval, and the rights to approve and to
-//! sign. The driver signs.
+//! CertificateSigningRequests: the requesting user, approval, and the permissions to approve and
+//! sign. The driver does the signing.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -50,7 +50,7 @@ const USAGES: [&str; 23] = [
 ];
 /// The conditions that only `/approval` writes.
 const DECISIONS: [&str; 2] = ["Approved", "Denied"];
-/// The conditions that are always true and never removed.
+/// The conditions that must be `True` and can never be removed.
 const FINAL: [&str; 3] = ["Approved", "Denied", "Failed"];
 
 pub(super) fn rules() -> Rules {
@@ -122,6 +122,8 @@ impl Strategy for SigningRequestStrategy {
         context: &mut StrategyContext<'_>,
         object: &mut Value,
     ) -> Result<(), Status> {
+        // Approvers trust these fields, so they come from the authenticated user and never from the
+        // client's object.
         let user = &context.request.user;
         let spec = &mut object["spec"];
         set(spec, "username", user.name.as_str());
@@ -152,6 +154,7 @@ impl Strategy for SigningRequestStrategy {
             )
         })?;
         let signer = text(&object["spec"], "signerName");
+        // Such a certificate would bypass authorization entirely.
         if is_master && signer == API_SERVER_CLIENT_SIGNER {
             return Err(forbidden(
                 object,
@@ -167,9 +170,12 @@ impl Strategy for SigningRequestStrategy {
         object: &mut Value,
         old: &Value,
     ) -> Result<(), Status> {
+        // The spec is immutable, so the request that gets signed is the one that was approved.
         restore(object, old, "spec");
         let status = &mut object["status"];
         let before = &old["status"];
+        // Approving and signing are separate permissions, so neither subresource may write the
+        // other's fields.
         match context.subresource {
             "approval" => restore(status, before, "certificate"),
             "status" => keep_decisions(status, before),
@@ -230,7 +236,7 @@ impl Strategy for SigningRequestStrategy {
     }
 }
 
-/// A signer cannot reword a decision.
+/// Restores the existing `Approved` and `Denied` conditions, so that a signer cannot alter them.
 fn keep_decisions(status: &mut Value, before: &Value) {
     for decision in items(before, "conditions")
         .iter()
@@ -245,7 +251,8 @@ fn keep_decisions(status: &mut Value, before: &Value) {
     }
 }
 
-/// The user needs `verb` on the resource `signers`, for the signer's name or for `DOMAIN/*`.
+/// Checks that the user has `verb` on the `signers` resource, for the signer's name or for
+/// `DOMAIN/*`.
 fn check_right(context: &StrategyContext<'_>, verb: &str, request: &Value) -> Result<(), Status> {
     let signer = text(&request["spec"], "signerName");
     let allows = |name: &str| {
@@ -292,8 +299,8 @@ fn invalid(request: &Value, path: &str, value: &str, why: &str) -> Status {
     )
 }
 
-/// The DER in `spec.request` of a CertificateSigningRequest. A signer must read it with this
-/// function, to sign the bytes that were checked.
+/// Returns the DER in a CertificateSigningRequest's `spec.request`. A signer must use this
+/// function, so that it signs exactly the bytes that were checked.
 pub fn request_der(request: &Value) -> Option<Vec<u8>> {
     let Block { label, der } = pem::blocks(&request["spec"]["request"])
         .into_iter()

@@ -16,7 +16,7 @@ use crate::validation::go_value::shown;
 use crate::validation::label::LABEL_SELECTOR;
 use crate::validation::name::{NameRule, dns_label};
 
-/// The most claim templates of a set: its controller looks up each one for each new pod.
+/// The maximum number of claim templates. The controller looks up each one for every new pod.
 const CLAIM_TEMPLATES_MAX: usize = 64;
 
 pub(super) fn rules() -> Rules {
@@ -100,7 +100,7 @@ impl Strategy for StatefulSetStrategy {
         let Some(strategy) = object_mut(spec, "updateStrategy") else {
             return;
         };
-        // A client that names the type gets no `rollingUpdate`.
+        // `rollingUpdate` is only created if the client omits the type.
         if text(strategy, "type").is_empty() {
             set(strategy, "type", "RollingUpdate");
             object_mut(strategy, "rollingUpdate");
@@ -109,7 +109,7 @@ impl Strategy for StatefulSetStrategy {
             && let Some(rolling) = present_mut(strategy, "rollingUpdate")
         {
             coracle_api::json::default(rolling, "partition", 0);
-            // Its feature gate is off in Kubernetes 1.36.
+            // The feature gate for this field is off in Kubernetes 1.36.
             set(rolling, "maxUnavailable", Value::Null);
         }
     }
@@ -143,7 +143,8 @@ fn check_strategy(strategy: &Value, path: &FieldPath, causes: &mut Causes) {
     }
 }
 
-/// Checks the template as the controller completes it: containers may mount the claim templates.
+/// Checks the pod template as the controller will complete it, with a volume for each claim
+/// template.
 fn check_pods(spec: &Value, path: &FieldPath, causes: &mut Causes) {
     if !check_selector(spec, "statefulset", path, causes) {
         return causes.invalid(
@@ -169,6 +170,7 @@ fn check_pods(spec: &Value, path: &FieldPath, causes: &mut Causes) {
             .filter(|volume| !names.contains(&text(volume, "name")));
         let volumes: Value = claimed.chain(others.cloned()).collect();
         set(pod, "volumes", volumes);
+        // The controller overwrites both fields, so their values in the template do not matter.
         set(pod, "hostname", Value::Null);
         set(pod, "subdomain", Value::Null);
     }

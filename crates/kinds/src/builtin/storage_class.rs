@@ -1,4 +1,4 @@
-//! StorageClasses and VolumeAttributesClasses, as objects.
+//! StorageClasses and VolumeAttributesClasses.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,8 +17,9 @@ use crate::table::{AGE, NAME, text_column};
 use crate::validation::field::{Causes, FieldPath};
 use crate::validation::name::qualified_name;
 
-/// The most parameters of a class, and the most bytes of all their keys and values.
+/// The maximum number of parameters in a class.
 const PARAMETERS_MAX: usize = 512;
+/// The maximum total size of the parameters' keys and values, in bytes.
 const PARAMETER_BYTES_MAX: usize = 256 << 10;
 
 pub(super) fn rules() -> Rules {
@@ -129,7 +130,8 @@ fn check_topologies(terms: &Value, path: &FieldPath, causes: &mut Causes) {
                 )
             })
             .collect();
-        // Kubernetes also calls an empty term a duplicate, of itself and of the next term.
+        // Kubernetes also reports an empty term as a duplicate, both of itself and of the next
+        // term.
         let repeats = if labels.is_empty() {
             terms.len() - index
         } else {

@@ -93,7 +93,8 @@ fn fully_qualified(name: &str) -> Vec<String> {
     errors
 }
 
-/// An empty text is not missing here but unsupported.
+/// Reports a missing `sideEffects`. `Required` is not used, because an empty string must be
+/// reported as unsupported instead.
 fn require_side_effects(webhook: &Value, path: &FieldPath, causes: &mut Causes) {
     if webhook["sideEffects"].is_null() {
         causes.required(

@@ -1,4 +1,4 @@
-//! The checks that all kinds with a selector and long-running pods share. Their messages name the
+//! Checks shared by all kinds with a selector and long-running pods. The error messages name the
 //! kind.
 
 use coracle_api::json::{entries, set, text};
@@ -32,7 +32,7 @@ pub(super) fn check_selector(
     is_well_formed
 }
 
-/// Checks that the selector selects the template. An absent selector selects nothing.
+/// Checks that the selector matches the template's labels. An absent selector matches nothing.
 pub(super) fn check_selects(spec: &Value, path: &FieldPath, causes: &mut Causes) {
     let template = &spec["template"];
     if LabelSelector::of_workload(&spec["selector"])
@@ -47,7 +47,8 @@ pub(super) fn check_selects(spec: &Value, path: &FieldPath, causes: &mut Causes)
     }
 }
 
-/// Checks the template of pods that never end. `path` is the path of the spec.
+/// Checks the template of long-running pods, which must always restart and have no deadline. `path`
+/// is the path of the spec.
 pub(super) fn check_lasting(template: &Value, kind: &str, path: &FieldPath, causes: &mut Causes) {
     check_template(template, &path.child("template"), causes);
     let pod = &template["spec"];
@@ -62,7 +63,7 @@ pub(super) fn check_lasting(template: &Value, kind: &str, path: &FieldPath, caus
     }
 }
 
-/// Fills an empty map, the field `name` of `parent`, with the labels of the pod template.
+/// Copies the pod template's labels to `object[parent][name]` if that map is empty.
 pub(super) fn inherit_labels(object: &mut Value, parent: &str, name: &str) {
     if entries(&object[parent], name).next().is_none() {
         let labels = object["spec"]["template"]["metadata"]["labels"].clone();

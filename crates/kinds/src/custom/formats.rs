@@ -9,10 +9,10 @@ use coracle_cel::Pattern;
 
 use crate::validation::name::{dns_label, dns_subdomain};
 
-/// Whether a string has a format.
+/// A function that checks whether a string has a certain format.
 pub(crate) type Format = fn(&str) -> bool;
 
-/// Matches a whole string against a pattern that is compiled at its first use.
+/// Matches a whole string against a pattern that is compiled on first use.
 macro_rules! is {
     ($text:expr, $($part:literal),+) => {{
         static PATTERN: LazyLock<Pattern> =
@@ -21,7 +21,7 @@ macro_rules! is {
     }};
 }
 
-/// The check of a format. Dashes in its name do not count.
+/// Returns the check for a format name, ignoring any dashes in the name.
 pub(crate) fn named(name: &str) -> Option<Format> {
     Some(match name.replace('-', "").as_str() {
         "bsonobjectid" => |text| is_hex(text, 24),
@@ -74,10 +74,11 @@ fn is_hex(text: &str, length: usize) -> bool {
 }
 
 fn number(digits: &str) -> Option<u32> {
+    // Rust's `parse` accepts a leading plus sign, which these formats do not.
     digits.parse().ok().filter(|_| !digits.starts_with('+'))
 }
 
-/// Kubernetes accepts leading zeros here.
+/// Checks an IPv4 address. Unlike Rust's parser, Kubernetes accepts leading zeros here.
 fn is_ipv4(text: &str) -> bool {
     text.split('.')
         .map(|part| number(part).is_some_and(|part| part < 256))
@@ -104,8 +105,8 @@ fn is_mac(text: &str) -> bool {
         })
 }
 
-/// A name with dots ends in two letters or more. A name without dots may have a dash only as its
-/// second character.
+/// Checks a hostname. A name with dots must end in a label of at least two letters. A name without
+/// dots may have a dash only as its second character.
 fn is_hostname(text: &str) -> bool {
     if text.len() > 255 || text.split('.').any(|label| label.len() > 63) {
         return false;
@@ -173,7 +174,7 @@ fn is_isbn(text: &str, length: usize) -> bool {
             .is_multiple_of(if length == 10 { 11 } else { 10 })
 }
 
-/// The length of a card number, and Luhn's check digit.
+/// Checks the length of a card number and its Luhn check digit.
 fn is_credit_card(text: &str) -> bool {
     let digits: Vec<u32> = text.chars().rev().filter_map(|c| c.to_digit(10)).collect();
     let doubled = (0..)

@@ -6,7 +6,7 @@ use std::cmp::Ordering;
 
 use serde_json::Value;
 
-/// How many steps a path has at most. The search recurses once for each.
+/// The maximum number of steps in a path. The search recurses once per step.
 const STEPS_MAX: usize = 32;
 
 /// Each operator with the orderings that satisfy it; longer operators come first.
@@ -25,7 +25,7 @@ pub(super) struct JsonPath(Vec<Step>);
 #[derive(Debug)]
 enum Step {
     Field(String),
-    /// `[a:b]`; a negative bound counts from the end.
+    /// `[a:b]`. A negative index counts from the end.
     Slice(i64, i64),
     /// `*`.
     Children,
@@ -37,7 +37,7 @@ enum Step {
 
 impl JsonPath {
     pub(super) fn parse(mut rest: &str) -> Option<Self> {
-        // Each further `..` would multiply the work by the depth of the object.
+        // Each additional `..` would multiply the work by the depth of the object.
         if rest.matches("..").count() > 1 {
             return None;
         }
@@ -52,6 +52,7 @@ impl JsonPath {
             } else if rest.starts_with("...") {
                 return None;
             } else if rest.starts_with("..") {
+                // Leave the second dot, which starts the next step.
                 (Step::Descendants, &rest[1..])
             } else if rest.starts_with(".[") {
                 rest = &rest[1..];
@@ -100,6 +101,7 @@ fn subscript(inside: &str) -> Option<Step> {
         (Some(name), _) => Step::Field(name.replace('\\', "")),
         (_, Some((from, to))) => Step::Slice(bound(from, 0)?, bound(to, i64::MAX)?),
         _ => match bound(inside, 0)? {
+            // `[-1:0]` would be empty, because an end of zero counts from the start.
             -1 => Step::Slice(-1, i64::MAX),
             index => Step::Slice(index, index.saturating_add(1)),
         },

@@ -1,4 +1,4 @@
-//! A structural schema as a tree of checks, and the defaulting of objects by it.
+//! A structural schema as a tree of checks, and the defaulting of objects according to it.
 
 use std::collections::BTreeMap;
 
@@ -13,16 +13,17 @@ use super::formats::Format;
 use super::rule::Rule;
 use crate::validation::field::FieldPath;
 
-/// Defaulting stops when it has added this many bytes. The object is then too large to be stored.
+/// Defaulting stops after adding this many bytes. By then the object is too large to be stored
+/// anyway.
 const DEFAULTS_BYTES_MAX: usize = 4 << 20;
 
-/// How much of a map's key the path of an error shows, in bytes. Each error below the key repeats
-/// it.
+/// The maximum number of bytes of a map key that an error path shows. Every error below the key
+/// repeats it.
 const KEY_BYTES_MAX: usize = 512;
 
 /// The values of `type`.
 pub(crate) const TYPES: [&str; 6] = ["array", "boolean", "integer", "number", "object", "string"];
-/// The type of `x-kubernetes-int-or-string`, as messages name it.
+/// The name of the `x-kubernetes-int-or-string` type in error messages.
 pub(super) const INT_OR_STRING: &str = "integer,string";
 
 /// The schema of one value.
@@ -31,7 +32,7 @@ pub(crate) struct Node {
     /// One of [`TYPES`], or [`INT_OR_STRING`]; empty for any type.
     pub(super) kind: &'static str,
     pub(super) nullable: bool,
-    /// The default, and the bytes of its JSON.
+    /// The default value and its size as JSON, in bytes.
     default: Option<(Value, usize)>,
     pub(crate) properties: BTreeMap<String, Node>,
     /// The names of the properties that have a default.
@@ -45,7 +46,7 @@ pub(crate) struct Node {
     pub(super) has_rules: bool,
 }
 
-/// A keyword that restricts a value. It says nothing about values of other types.
+/// A keyword that constrains a value. It does not apply to values of other types.
 #[derive(Debug)]
 pub(super) enum Keyword {
     AnyOf(Vec<Node>),
@@ -59,7 +60,7 @@ pub(super) enum Keyword {
     Int32,
     Float,
     MultipleOf(Number),
-    /// The bound, and whether it is exclusive.
+    /// The minimum, and whether it is exclusive.
     Minimum(Number, bool),
     Maximum(Number, bool),
     MinItems(usize),
@@ -73,7 +74,7 @@ pub(super) enum Keyword {
     EmbeddedResource,
 }
 
-/// The keywords in the order of Kubernetes' errors.
+/// The keywords, in the order in which Kubernetes reports their errors.
 const KEYWORDS: [&str; 19] = [
     "anyOf",
     "oneOf",
@@ -146,7 +147,8 @@ impl Keyword {
     }
 }
 
-/// A value of a schema as the decoder would leave it in an object: `1.0` is the integer 1.
+/// Normalizes a value from a schema the way the decoder normalizes objects, so that `1.0` becomes
+/// the integer 1.
 fn as_decoded(value: &Value) -> Value {
     match value {
         Value::Number(number) if number.is_f64() => number
@@ -161,7 +163,7 @@ fn as_decoded(value: &Value) -> Value {
     }
 }
 
-/// The keyword and the schema of a list's items or of a map's values.
+/// Returns the keyword and schema for a list's items or a map's values.
 pub(crate) fn element_of(schema: &Value) -> Option<(&'static str, &Value)> {
     let is_list =
         schema["type"] == "array" || (schema["type"] != "object" && schema.get("items").is_some());
@@ -218,13 +220,12 @@ impl Node {
         self.properties.get(name).or(self.element.as_deref())
     }
 
-    /// Drops each null that the schema does not allow, then fills in the defaults, from the top
-    /// down.
+    /// Drops the nulls that the schema does not allow and fills in the defaults, from the top down.
     pub(super) fn apply_defaults(&self, value: &mut Value) {
         self.fill(value, true, &mut 0);
     }
 
-    /// Fills in the defaults, and leaves a null without a default to validation.
+    /// Fills in the defaults, but keeps a null without a default so that validation can reject it.
     pub(super) fn apply_only_defaults(&self, value: &mut Value) {
         self.fill(value, false, &mut 0);
     }
@@ -259,8 +260,8 @@ impl Node {
                         return true;
                     };
                     child.fill(value, drops_nulls, added);
-                    // Validation passes a null without a type, and Kubernetes drops it at each
-                    // read.
+                    // A null without a type is always dropped: validation would accept it, and
+                    // Kubernetes drops it on every read.
                     !(drops_nulls || child.kind.is_empty()) || child.nullable || !value.is_null()
                 });
             }
@@ -268,7 +269,7 @@ impl Node {
         }
     }
 
-    /// The bytes by which an item of a set or of a map list is known.
+    /// Returns the bytes that identify an item of a set or map list.
     pub(super) fn identity(&self, item: &Value) -> Vec<u8> {
         let mut out = Vec::new();
         match &self.list_type {
@@ -312,8 +313,8 @@ impl Node {
                 let old = old
                     .and_then(Value::as_array)
                     .filter(|_| matches!(self.list_type, ListType::Map(_)));
-                // An old item is the counterpart of one new item only, or each repetition of its
-                // key would read it again.
+                // Pair each old item with at most one new item. Otherwise every duplicate of its
+                // key would process it again.
                 let mut unpaired: BTreeMap<Vec<u8>, Vec<&Value>> = BTreeMap::new();
                 for item in old.into_iter().flatten().rev() {
                     unpaired.entry(self.identity(item)).or_default().push(item);
@@ -328,10 +329,10 @@ impl Node {
     }
 }
 
-/// Takes a schema, a value, the old value and their path.
+/// A visitor that receives a schema, a value, the old value and their path.
 pub(super) type Visit<'a> = dyn FnMut(&Node, &Value, Option<&Value>, &LazyPath<'_>) + 'a;
 
-/// The path of a value, as a list on the stack. Only an error turns it into text.
+/// The path of a value, as a linked list on the stack. It is only formatted when there is an error.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum LazyPath<'a> {
     Root,
@@ -341,7 +342,7 @@ pub(crate) enum LazyPath<'a> {
 }
 
 impl LazyPath<'_> {
-    /// The path with the keys of maps in brackets, below `root`.
+    /// Returns the path below `root`, with map keys in brackets.
     pub(crate) fn below(&self, root: &FieldPath) -> FieldPath {
         match self {
             Self::Root => root.clone(),
@@ -355,7 +356,7 @@ impl LazyPath<'_> {
         self.below(&FieldPath::default())
     }
 
-    /// The path as OpenAPI validation writes it: a key follows a dot, and the root is empty.
+    /// Formats the path as OpenAPI validation does: map keys follow a dot, and the root is empty.
     pub(super) fn dotted(&self) -> String {
         match self {
             Self::Root => String::new(),

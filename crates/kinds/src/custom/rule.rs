@@ -17,26 +17,26 @@ use crate::validation::field::{
     Causes, FieldPath, Shown, field_cause, forbidden_cause, invalid_cause, required_cause,
 };
 
-/// The keyword of the rules.
+/// The schema keyword that holds the rules.
 pub(crate) const VALIDATIONS: &str = "x-kubernetes-validations";
-/// The estimated cost of one expression over all values that it applies to.
+/// The maximum estimated cost of one expression, summed over all values that it applies to.
 const EXPRESSION_COST_MAX: u64 = 10_000_000;
-/// The estimated cost of all expressions of one schema.
+/// The maximum estimated cost of all expressions in one schema.
 const SCHEMA_COST_MAX: u64 = 100_000_000;
-/// The longest result of a `messageExpression`, in bytes.
+/// The maximum length of a `messageExpression`'s result, in bytes.
 const MESSAGE_BYTES_MAX: usize = 5 << 10;
 
 /// A compiled `ValidationRule`.
 #[derive(Debug)]
 pub(super) struct Rule {
-    /// An error only for a definition that another release of the server accepted.
+    /// For a stored CRD, this is only an error if another release of the server accepted it.
     program: Result<Program, String>,
     message: Option<Program>,
     is_transition: bool,
     optional_old_self: bool,
     /// `fieldPath`, as errors show it.
     field: FieldPath,
-    /// The rule as the definition has it.
+    /// The rule as declared in the CRD.
     declared: Value,
 }
 
@@ -50,20 +50,22 @@ pub(crate) struct Compiler {
     expensive: Vec<(u64, FieldPath)>,
 }
 
-/// The facts about a node that come from its ancestors.
+/// The context that a node inherits from its ancestors.
 #[derive(Clone, Copy)]
 struct Scope<'a> {
     at: &'a LazyPath<'a>,
-    /// Its CEL type, where an ancestor has derived it already.
+    /// The node's CEL type, if an ancestor has already derived it.
     of: Option<&'a Type>,
-    /// How many values of it an object has at most; `None` below an unbounded list or map.
+    /// The maximum number of values in one object that the node applies to. `None` below a list or
+    /// map without a size limit.
     cardinality: Option<u64>,
-    /// The outermost list above it whose items have no counterparts in the old object.
+    /// The outermost enclosing list whose items cannot be matched with those of the old object.
     uncorrelated: Option<&'a LazyPath<'a>>,
 }
 
 impl Compiler {
-    /// The schema of a whole object with its rules. `path` leads to the schema in its definition.
+    /// Compiles the schema of a whole object, including its rules. `path` is the schema's path in
+    /// the CRD.
     pub(crate) fn root(&mut self, schema: &Value, path: &FieldPath) -> Node {
         let mut node = Node::of(schema);
         self.root = path.clone();
@@ -95,6 +97,7 @@ impl Compiler {
         let declared = items(schema, VALIDATIONS);
         let is_resource =
             matches!(scope.at, LazyPath::Root) || schema["x-kubernetes-embedded-resource"] == true;
+        // Derive a CEL type only at the topmost node with rules. Its descendants reuse parts of it.
         let own = (scope.of.is_none() && !declared.is_empty())
             .then(|| Type::of_schema(schema, is_resource))
             .flatten();
@@ -172,6 +175,8 @@ impl Compiler {
                 if !fits(program.result_type()) {
                     return Err(misfit.to_owned());
                 }
+                // A rule runs once per matching value. As in Kubernetes, a message is charged only
+                // once.
                 let times = if field == "rule" {
                     scope.cardinality.unwrap_or_else(|| of.cardinality_max())
                 } else {
@@ -261,7 +266,7 @@ fn over_budget(subject: &str, cost: u64, limit: u64) -> String {
     )
 }
 
-/// A rule as Kubernetes prints its Go struct.
+/// Formats a rule the way Kubernetes prints its Go struct.
 fn shown(rule: &Value) -> Shown {
     let [source, message, expression, field] =
         ["rule", "message", "messageExpression", "fieldPath"]
@@ -302,7 +307,8 @@ pub(crate) fn resolve<'a>(
     Ok((path, schema))
 }
 
-/// The errors of all rules at and below a node. Subtracts their cost from `budget`.
+/// Evaluates all rules at and below a node and returns the errors. Subtracts the cost from
+/// `budget`.
 pub(crate) fn evaluate(
     node: &Node,
     value: &Value,
@@ -342,7 +348,7 @@ impl Evaluation<'_> {
         );
         let inputs = [Input::Json(value), old.map_or(Input::Absent, Input::Json)];
         for rule in &node.rules {
-            // A transition rule never ratchets.
+            // Ratcheting: skip a rule if the value is unchanged. Transition rules never ratchet.
             let applies = if rule.is_transition {
                 old.is_some() || rule.optional_old_self
             } else {
@@ -360,7 +366,8 @@ impl Evaluation<'_> {
     }
 
     fn eval(&mut self, program: &Program, inputs: &[Input<'_>]) -> Result<Value, Error> {
-        // A constant costs nothing in CEL, but many constant rules over a long list must end too.
+        // A constant costs nothing in CEL. Charge at least one unit, so that many constant rules
+        // over a long list still exhaust the budget.
         let most = self.budget.checked_sub(1);
         let result = most
             .ok_or(Error::OutOfBudget)
@@ -417,6 +424,8 @@ impl Evaluation<'_> {
         inputs: &[Input<'_>],
         at: &LazyPath<'_>,
     ) -> Cause {
+        // If the `messageExpression` fails or its result is unusable, fall back to the static
+        // message.
         let computed = rule
             .message
             .as_ref()

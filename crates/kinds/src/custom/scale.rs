@@ -1,4 +1,4 @@
-//! The fields of a custom object behind its `/scale` subresource.
+//! The fields of a custom resource that back its `/scale` subresource.
 
 use coracle_api::json::{object_mut, text};
 use coracle_api::patch::{go_print, go_type};
@@ -12,7 +12,7 @@ use crate::validation::field::invalid_cause;
 pub struct ScalePaths {
     spec: String,
     status: String,
-    /// Empty where the definition names no selector.
+    /// Empty if the CRD has no `labelSelectorPath`.
     selector: String,
 }
 
@@ -21,7 +21,7 @@ fn at<'a>(object: &'a Value, path: &str) -> &'a Value {
 }
 
 impl ScalePaths {
-    /// The paths of an item of `spec.versions`; `None` where it has no such subresource.
+    /// Returns the paths for an entry of `spec.versions`, or `None` if it has no scale subresource.
     pub fn of(version: &Value) -> Option<Self> {
         let scale = version["subresources"].get("scale")?;
         let [spec, status, selector] = [
@@ -37,7 +37,7 @@ impl ScalePaths {
         })
     }
 
-    /// The desired replicas, the observed replicas and the selector of an object.
+    /// Returns an object's desired replicas, observed replicas and selector.
     pub fn read<'a>(&self, object: &'a Value) -> (&'a Value, &'a Value, String) {
         let selector = at(object, &self.selector).as_str().unwrap_or_default();
         (
@@ -47,7 +47,8 @@ impl ScalePaths {
         )
     }
 
-    /// 500 for an object without desired replicas: an autoscaler must not take that for zero.
+    /// Fails with a 500 if the object has no desired replicas, so that an autoscaler does not
+    /// mistake that for zero.
     pub fn require_replicas(&self, object: &Value) -> Result<(), Status> {
         if at(object, &self.spec).is_null() {
             return Err(Status::internal(format!(
@@ -60,7 +61,8 @@ impl ScalePaths {
 
     /// Sets the desired replicas.
     pub fn write(&self, object: &mut Value, replicas: i64) -> Result<(), Status> {
-        // A longer path makes an object that the server refuses as too deep.
+        // Cut off a longer path. The result is nested too deeply either way, so the server rejects
+        // it.
         let field = self
             .spec
             .split('.')

@@ -1,7 +1,8 @@
-//! Validation of a custom object against its OpenAPI schema, in the words of `k8s.io/kube-openapi`.
+//! Validation of a custom resource against its OpenAPI schema, with the error messages of
+//! `k8s.io/kube-openapi`.
 //!
-//! An update ratchets: the validator skips each value that equals its counterpart in the old
-//! object.
+//! Updates use validation ratcheting: the validator skips each value that equals its counterpart in
+//! the old object.
 
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
@@ -18,11 +19,12 @@ use crate::validation::name::{NameRule, dns_1035_label};
 
 /// The validator stops after this many errors.
 pub(crate) const CAUSES_MAX: usize = 100;
-/// The work for one object: a unit for each node, keyword and listed value, and for each four bytes
-/// that a check reads or writes. Without a bound, `allOf` over a long list would be quadratic.
+/// The work limit for one object. Each node, keyword and listed value costs one unit, as do every
+/// four bytes that a check reads or writes. Without a limit, `allOf` over a long list would be
+/// quadratic.
 const WORK_MAX: usize = 20_000_000;
 
-/// The errors of a value at a place. `old` is the value before an update.
+/// Validates the value at the path `at`. `old` is the value before an update.
 pub(crate) fn value(
     node: &Node,
     value: &Value,
@@ -71,7 +73,7 @@ impl Validator {
         ));
     }
 
-    /// Kubernetes names no field for these errors.
+    /// Adds an error that Kubernetes reports without a field path.
     fn unplaced(&mut self, why: &str) {
         self.push(invalid_cause("", &"".into(), why));
     }
@@ -95,6 +97,7 @@ impl Validator {
             return;
         }
         let found = match value {
+            // Only `enum` applies to an allowed null.
             Value::Null if node.nullable || node.kind.is_empty() => {
                 let enumeration = node
                     .keywords
@@ -283,7 +286,7 @@ impl Validator {
 
     fn enumeration(&mut self, values: &[Value], value: &Value, at: &LazyPath<'_>) {
         self.work += values.len();
-        // Kubernetes compares Go types, and a null has none.
+        // A null never matches, because Kubernetes compares Go types and a null has none.
         if !value.is_null() && values.contains(value) {
             return;
         }
@@ -302,8 +305,10 @@ impl Validator {
         self.push(cause);
     }
 
-    /// `anyOf`, `oneOf`, `allOf` and `not`. Their branches do not ratchet.
+    /// Checks `anyOf`, `oneOf`, `allOf` or `not`. Their branches do not ratchet.
     fn junctor(&mut self, keyword: &Keyword, nodes: &[Node], value: &Value, at: &LazyPath<'_>) {
+        // Set the earlier errors aside, so that each branch is judged on its own. Only the errors
+        // of the branch that came closest are reported.
         let before = std::mem::take(&mut self.causes);
         let mut valid = 0;
         let mut nearest = Vec::new();
@@ -371,7 +376,7 @@ impl Validator {
         } else {
             Scope::Namespaced
         };
-        // An embedded object needs no name.
+        // An embedded object needs no name, so give it a placeholder that passes the check.
         let mut named = json!({"metadata": metadata});
         default_zero(&mut named["metadata"], "name", "embedded");
         for cause in meta::check_new(&named, scope, NameRule::PathSegment, Finalizers::Any)
@@ -386,7 +391,7 @@ impl Validator {
     }
 }
 
-/// The reason why a string is not the name of a kind.
+/// Returns the reason why a string is not a valid kind name, if any.
 pub(crate) fn kind_error(kind: &str) -> Option<String> {
     let errors = dns_1035_label(&kind.to_ascii_lowercase());
     (!errors.is_empty()).then(|| {
@@ -397,7 +402,7 @@ pub(crate) fn kind_error(kind: &str) -> Option<String> {
     })
 }
 
-/// The items of a set or map list that repeat an earlier item.
+/// Returns the items of a set or map list that duplicate an earlier item.
 fn duplicates<'a>(node: &Node, list: &'a Value) -> Vec<(usize, &'a Value)> {
     let (Value::Array(list), ListType::Set | ListType::Map(_)) = (list, &node.list_type) else {
         return Vec::new();
@@ -410,8 +415,8 @@ fn duplicates<'a>(node: &Node, list: &'a Value) -> Vec<(usize, &'a Value)> {
         .collect()
 }
 
-/// Kubernetes drops a bound's fraction when it checks a whole number. So `multipleOf: 0.5` refuses
-/// every whole number.
+/// Truncates a schema's limit or factor if `number` is an integer, as Kubernetes does. As a result,
+/// `multipleOf: 0.5` rejects every integer.
 fn in_type_of(number: &Number, bound: &Number) -> Number {
     let fraction = bound.as_f64().filter(|_| number.is_i64() && bound.is_f64());
     fraction.map_or_else(|| bound.clone(), |bound| (bound as i64).into())
@@ -431,7 +436,8 @@ fn is_multiple(number: &Number, factor: &Number) -> bool {
     if let (Some(number), Some(factor)) = (number.as_i64(), factor.as_i64()) {
         return number % factor == 0;
     }
-    // Decimal fractions are not exact in binary: 0.3 is a multiple of 0.1.
+    // Allow for rounding error: 0.3 must count as a multiple of 0.1, although neither is exact in
+    // binary.
     let quotient = number.as_f64().unwrap_or(0.0) / factor.as_f64().unwrap_or(0.0);
     (quotient - quotient.round()).abs() <= 1e-9 * quotient.abs()
 }

@@ -1,4 +1,4 @@
-//! Checks of fields as data, and the one function that runs them. The messages are Kubernetes' own.
+//! Declarative field checks and the function that runs them. The error messages match Kubernetes'.
 
 use std::collections::BTreeSet;
 
@@ -8,65 +8,66 @@ use serde_json::Value;
 use super::Text;
 use crate::validation::field::{Causes, FieldPath, same};
 
-/// After this many causes, list items are no longer checked. Otherwise a request of invalid items
-/// would get an answer a hundred times its size.
+/// After this many causes, list items are no longer checked. Otherwise a request full of invalid
+/// items would get a response a hundred times its size.
 const CAUSES_MAX: usize = 1000;
 
 /// The checks of one field.
 #[derive(Clone, Debug)]
 pub struct FieldRule {
-    /// Names parted by dots; `[]` after a name stands for each item. The empty path is the value
-    /// itself. A field whose parent is absent is not checked.
+    /// A dot-separated path, where `[]` after a name means each item of the list. The empty path is
+    /// the value itself. A field whose parent is absent is not checked.
     pub path: Text,
-    /// The checks, in order.
     pub checks: Vec<Check>,
 }
 
 /// A check of a field. An absent field passes, unless the variant says otherwise.
 #[derive(Clone, Debug)]
 pub enum Check {
-    /// The field is present and no empty text or list. A failure ends the checks of the field.
+    /// The field is present and is not an empty string or list. A failure skips the field's
+    /// remaining checks.
     Required,
-    /// The same, with a sentence that says why.
+    /// Like `Required`, with an explanation.
     RequiredBecause(&'static str),
-    /// The text is one of these.
+    /// The string is one of these values.
     OneOf(Vec<Text>),
-    /// An update neither changes, adds nor removes the field.
+    /// An update does not change, add or remove the field.
     Immutable,
-    /// The same for a struct, which the message prints as this type (`meta.v1.LabelSelector`).
+    /// Like `Immutable`, for a struct. The error prints it as this type, such as
+    /// `meta.v1.LabelSelector`.
     ImmutableAs(&'static str),
-    /// The same, refused as `Forbidden` with this sentence.
+    /// Like `Immutable`, but reported as `Forbidden` with this message.
     Frozen(&'static str),
     /// The number is not negative.
     Nonnegative,
-    /// The number is at least this; the text says so.
+    /// The number is at least this value. The string is the error message.
     Minimum(i64, &'static str),
-    /// The number is at most this; the text says so.
+    /// The number is at most this value. The string is the error message.
     Maximum(i64, &'static str),
-    /// The list or map has at most this many items. A failure ends the checks of the field.
+    /// The list or map has at most this many items. A failure skips the field's remaining checks.
     MaxItems(usize),
-    /// The text has at most this many bytes.
+    /// The string is at most this many bytes long.
     MaxBytes(usize),
-    /// The function finds no error in the text.
+    /// The function returns no errors for the string.
     Format(fn(&str) -> Vec<String>),
     /// Rules for the fields below this one.
     Fields(Vec<FieldRule>),
-    /// The same, for a new object only.
+    /// Like `Fields`, but only on creation.
     OnCreate(Vec<FieldRule>),
-    /// The same, for an update only.
+    /// Like `Fields`, but only on an update.
     OnUpdate(Vec<FieldRule>),
-    /// No two items of the list have the same text in this field, or are the same text where the
-    /// name is empty. The cause names the item.
+    /// No two items of the list have the same string in this field. If the field name is empty, the
+    /// items themselves are compared. The error points at the item.
     Unique(&'static str),
-    /// The same, with a cause that names the item's field.
+    /// Like `Unique`, but the error points at the item's field.
     UniqueField(&'static str),
-    /// A check of an update in code, with the new and the old value. Either may be null.
+    /// A custom check of an update, given the new and the old value. Either may be null.
     Change(fn(&Value, &Value, &FieldPath, &mut Causes)),
-    /// A check in code.
+    /// A custom check.
     Code(fn(&Value, &FieldPath, &mut Causes)),
 }
 
-/// The checks of the field at a path.
+/// Creates a rule that applies `checks` to the field at `path`.
 pub fn field(path: impl Into<Text>, checks: impl Into<Vec<Check>>) -> FieldRule {
     FieldRule {
         path: path.into(),
@@ -74,12 +75,12 @@ pub fn field(path: impl Into<Text>, checks: impl Into<Vec<Check>>) -> FieldRule 
     }
 }
 
-/// An enumeration, in the order in which the message lists it.
+/// Creates a `OneOf` check. The error lists the values in the given order.
 pub fn one_of(values: &[&'static str]) -> Check {
     Check::OneOf(values.iter().copied().map(Text::Borrowed).collect())
 }
 
-/// Checks a value that lies at `at`. `old` is the value before an update.
+/// Checks the value at the path `at`. `old` is the value before an update.
 pub fn check(
     rules: &[FieldRule],
     value: &Value,
@@ -147,6 +148,8 @@ fn check_field(
         .map(Vec::len)
         .or_else(|| value.as_object().map(serde_json::Map::len))
         .unwrap_or(0);
+    // Most arms are guarded by their failure condition, so a check that passes falls through to the
+    // last arm.
     for one in checks {
         match (one, value, old) {
             (Check::Required, ..) if missing => return causes.required(at, ""),

@@ -13,22 +13,20 @@ pub struct Column {
     pub name: Text,
     /// `string`, `integer`, `number`, `boolean` or `date`.
     pub kind: Text,
-    /// `name` for the first column, else mostly empty.
+    /// `name` for the first column, and usually empty for the others.
     pub format: Text,
-    /// A sentence about the content.
     pub description: Text,
-    /// 0 for always, higher for `-o wide`.
+    /// 0 if the column is always shown, higher if only with `-o wide`.
     pub priority: i32,
-    /// The source of its cells.
     pub cell: Cell,
 }
 
 /// The source of a column's cells.
 #[derive(Clone, Copy, Debug)]
 pub enum Cell {
-    /// The field at a path; where it is absent, the zero value of the column's type.
+    /// The field at a path, or the zero value of the column's type if the field is absent.
     Field(&'static str),
-    /// The field at a path, and the text that stands for an absent or empty one.
+    /// The field at a path, or the given placeholder if the field is absent or empty.
     FieldOr(&'static str, &'static str),
     /// The number of items of the list at a path.
     Count(&'static str),
@@ -41,21 +39,21 @@ pub enum Cell {
 /// A row of a Table.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Row {
-    /// One cell a column.
+    /// One cell per column.
     pub cells: Vec<Value>,
-    /// The row's conditions (pods that have completed).
+    /// The row's conditions, which mark pods that have completed.
     pub conditions: Vec<Value>,
 }
 
 impl Column {
-    /// The column with this source of cells.
+    /// Sets the source of the column's cells.
     #[must_use]
     pub const fn showing(mut self, cell: Cell) -> Self {
         self.cell = cell;
         self
     }
 
-    /// The column for `-o wide` only.
+    /// Shows the column only with `-o wide`.
     #[must_use]
     pub const fn wide(mut self) -> Self {
         self.priority = 1;

@@ -1,12 +1,11 @@
-//! The paths of rules: names parted by dots, where `[]` after a name stands for each item of the
-//! list.
+//! The paths in rules. They are dot-separated, and `[]` after a name means each item of the list.
 
 use coracle_api::json::{default, default_zero, items_mut, present_mut};
 use serde_json::Value;
 
 use super::FieldDefault;
 
-/// Applies a default at `path`, which is the rest of the default's own path.
+/// Applies a default at `path`, which is the remaining part of the default's own path.
 pub(super) fn fill(value: &mut Value, path: &str, with: &FieldDefault) {
     match path.split_once('.') {
         None if with.replaces_zero => default_zero(value, path, with.value.clone()),

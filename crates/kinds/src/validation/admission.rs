@@ -1,4 +1,4 @@
-//! Validation that webhooks and admission policies share: their rules.
+//! Validation of the resource rules that webhooks and admission policies have in common.
 
 use std::collections::BTreeMap;
 
@@ -43,7 +43,7 @@ pub(crate) fn check_rule(rule: &Value, path: &FieldPath, causes: &mut Causes) {
     causes.text(rule, path, "scope").one_of(&SCOPES);
 }
 
-/// A wildcard may not overlap the entries behind it.
+/// Checks a rule's `resources`. A wildcard may not overlap the entries after it.
 fn check_resources(rule: &Value, path: &FieldPath, causes: &mut Causes) {
     let list: Vec<&str> = items(rule, "resources")
         .iter()

@@ -1,6 +1,6 @@
-//! The spec of a PersistentVolumeClaim, wherever it stands: in a claim, or in the template of one.
+//! Validation of a PersistentVolumeClaim's spec, either in a claim or in a claim template.
 //!
-//! Source of rules and texts: `ValidatePersistentVolumeClaimSpec` of Kubernetes.
+//! Source of the rules and messages: Kubernetes' `ValidatePersistentVolumeClaimSpec`.
 
 use coracle_api::Quantity;
 use coracle_api::json::{entries, items, text};
@@ -19,7 +19,7 @@ const ACCESS_MODES: [&str; 4] = [
     "ReadWriteOncePod",
 ];
 
-/// Checks the template of a claim: of its metadata only labels and annotations may be set.
+/// Checks a claim template. Its metadata may contain only labels and annotations.
 pub(crate) fn check_template(template: &Value, path: &FieldPath, causes: &mut Causes) {
     check_template_metadata(template, path, causes);
     check(&template["spec"], &path.child("spec"), causes);

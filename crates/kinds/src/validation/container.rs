@@ -1,4 +1,4 @@
-//! Containers and init containers.
+//! Validation of containers, init containers and ephemeral containers.
 
 use std::collections::BTreeSet;
 
@@ -17,7 +17,7 @@ use super::{placement, resources};
 /// The parts of a pod that a container may refer to.
 #[derive(Debug)]
 pub(crate) struct PodContext {
-    /// The names of the pod's volumes that are right.
+    /// The names of the pod's valid volumes.
     pub(crate) volumes: BTreeSet<String>,
     /// The pod's `terminationGracePeriodSeconds`.
     pub(crate) grace: Option<i64>,
@@ -31,7 +31,7 @@ const PROBES: [(&str, Kind); 3] = [
     ("startupProbe", Kind::Startup),
 ];
 
-/// Checks `containers`: there is at least one, and no two have a name or a host port in common.
+/// Checks `containers`. There must be at least one, and no two may share a name or a host port.
 pub(crate) fn check_containers(
     containers: &[Value],
     pod: &PodContext,
@@ -62,7 +62,7 @@ pub(crate) fn check_containers(
     check_host_ports(containers, path, causes);
 }
 
-/// Checks `initContainers`; their names are unique among the containers too.
+/// Checks `initContainers`. Their names must also differ from those of the regular containers.
 pub(crate) fn check_init_containers(
     init: &[Value],
     containers: &[Value],
@@ -82,6 +82,7 @@ pub(crate) fn check_init_containers(
         if !name.is_empty() && !names.insert(name) {
             causes.duplicate(&at.child("name"), name);
         }
+        // Init containers run one at a time, so each one's host ports are checked on their own.
         check_host_ports(std::slice::from_ref(container), path, causes);
         if Container(container).is_sidecar() {
             check_lifecycle(
@@ -107,8 +108,8 @@ pub(crate) fn check_init_containers(
     }
 }
 
-/// Checks a pod's `ephemeralContainers`: they have no ports, no probes and no resources, and their
-/// names are unique among all containers.
+/// Checks a pod's `ephemeralContainers`. They may not have ports, probes or resources, and their
+/// names must be unique among all containers.
 pub(crate) fn check_ephemeral_containers(spec: &Value, path: &FieldPath, causes: &mut Causes) {
     const NOT_THEIRS: [&str; 9] = [
         "ports",
@@ -121,7 +122,7 @@ pub(crate) fn check_ephemeral_containers(spec: &Value, path: &FieldPath, causes:
         "restartPolicy",
         "restartPolicyRules",
     ];
-    // What is wrong with the volumes themselves is told elsewhere.
+    // Errors in the volumes themselves are reported elsewhere.
     let volumes = items(spec, "volumes")
         .iter()
         .map(|volume| text(volume, "name").to_owned())
@@ -269,6 +270,7 @@ fn check_resize_policy(
         if !names.insert(name) {
             causes.duplicate(&path.index(index), name);
         }
+        // Kubernetes reports these errors on the list, without the item's index.
         causes.one_of(path, name, &coracle_api::workload::pod::RESIZABLE);
         causes.one_of(path, restart, &["NotRequired", "RestartContainer"]);
         if pod.never_restarts && restart != "NotRequired" {
@@ -310,7 +312,7 @@ fn check_ports(ports: &[Value], path: &FieldPath, causes: &mut Causes) {
     }
 }
 
-/// No two ports of a pod take the same port of the host.
+/// Checks that no two container ports use the same host port, protocol and host IP.
 fn check_host_ports(containers: &[Value], path: &FieldPath, causes: &mut Causes) {
     let mut taken = BTreeSet::new();
     for (container_index, container) in containers.iter().enumerate() {
@@ -456,6 +458,7 @@ fn check_mounts(container: &Value, pod: &PodContext, list: &FieldPath, causes: &
         }
         let sub = text(mount, "subPath");
         let expression = text(mount, "subPathExpr");
+        // Kubernetes omits the mount's index from the paths of these errors, hence `list`.
         check_descending_path(sub, &list.child("subPath"), causes);
         if !expression.is_empty() && !sub.is_empty() {
             let why = "subPathExpr and subPath are mutually exclusive";

@@ -1,6 +1,6 @@
-//! Field paths, and the causes of an `Invalid` status in Kubernetes' words.
+//! Field paths, and the causes of an `Invalid` status, worded as in Kubernetes.
 //!
-//! Source of the texts: `k8s.io/apimachinery/pkg/util/validation/field`.
+//! Source of the messages: `k8s.io/apimachinery/pkg/util/validation/field`.
 
 use std::fmt;
 use std::fmt::Display;
@@ -9,8 +9,8 @@ use coracle_api::Cause;
 use coracle_api::json::{items, member};
 use serde_json::Value;
 
-/// How many bytes of a path need no allocation. Validation builds a path for every field, and
-/// prints few of them.
+/// Paths up to this many bytes are stored without allocating. Validation builds a path for every
+/// field, but prints few of them.
 const INLINE_BYTES: usize = 96;
 
 /// The path of a field, as in `spec.containers[0].ports[1].name`.
@@ -30,7 +30,7 @@ impl Default for FieldPath {
 }
 
 impl FieldPath {
-    /// The path of a field of the object itself.
+    /// Returns the path of a top-level field.
     pub fn new(field: &str) -> Self {
         Self::default().with([field])
     }
@@ -45,7 +45,7 @@ impl FieldPath {
         }
     }
 
-    /// A field of a field: both names at once.
+    /// Returns the path of a field several levels below this one.
     #[must_use]
     pub fn children(&self, fields: &[&str]) -> Self {
         fields
@@ -53,21 +53,22 @@ impl FieldPath {
             .fold(self.clone(), |path, field| path.child(field))
     }
 
-    /// An item of the list that this path leads to.
+    /// Returns the path of an item in the list at this path.
     #[must_use]
     pub fn index(&self, index: usize) -> Self {
+        // Avoid allocating a string for a single-digit index.
         "0123456789"
             .get(index..=index)
             .map_or_else(|| self.key(&index.to_string()), |digit| self.key(digit))
     }
 
-    /// An entry of the map that this path leads to.
+    /// Returns the path of an entry in the map at this path.
     #[must_use]
     pub fn key(&self, key: &str) -> Self {
         self.with(["[", key, "]"])
     }
 
-    /// The items of a list field of `parent`, which lies at this path, each with its own path.
+    /// Iterates over the items of `parent[list]` with their paths. `self` is the path of `parent`.
     pub(crate) fn items<'a>(
         &self,
         parent: &'a Value,
@@ -110,7 +111,7 @@ impl FieldPath {
 
 impl Display for FieldPath {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // An error without a field is printed as one about `<nil>`.
+        // Kubernetes prints a missing field path as `<nil>`.
         if self.is_root() {
             f.write_str("<nil>")
         } else {
@@ -119,12 +120,12 @@ impl Display for FieldPath {
     }
 }
 
-/// A value as a message prints it: JSON, unless a text of its own was made for it.
+/// A value formatted for an error message. This is its JSON, unless created with [`Shown::text`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Shown(String);
 
 impl Shown {
-    /// A value that is printed as this text.
+    /// Wraps a string that is already formatted.
     pub fn text(text: String) -> Self {
         Self(text)
     }
@@ -142,8 +143,8 @@ impl Display for Shown {
     }
 }
 
-/// Further causes are only counted: a cause can have fifty times the size of the key that it is
-/// about.
+/// The maximum number of causes to keep. Further ones are only counted, because a cause can be
+/// fifty times the size of the key that it refers to.
 pub const KEPT_MAX: usize = 2_000;
 
 /// Collects causes in the order in which checks find them.
@@ -154,12 +155,11 @@ pub struct Causes {
 }
 
 impl Causes {
-    /// An empty list.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// `Required value`, with `: <why>` where there is more to say.
+    /// `Required value`, followed by `: <why>` unless `why` is empty.
     pub fn required(&mut self, path: &FieldPath, why: &str) {
         self.push("FieldValueRequired", "Required value".into(), path, why);
     }
@@ -174,12 +174,12 @@ impl Causes {
         );
     }
 
-    /// `Invalid value: <why>`, where the value would say nothing.
+    /// `Invalid value: <why>`, for when printing the value would not help.
     pub fn invalid_without_value(&mut self, path: &FieldPath, why: &str) {
         self.push("FieldValueInvalid", "Invalid value".into(), path, why);
     }
 
-    /// One `Invalid value` for each of the texts that a rule gave.
+    /// One `Invalid value` for each message in `why`.
     pub fn invalid_each(&mut self, path: &FieldPath, value: impl Into<Shown>, why: Vec<String>) {
         if why.is_empty() {
             return;
@@ -265,14 +265,14 @@ impl Causes {
         );
     }
 
-    /// The field may not be another value than it was: `Invalid value: <new>: field is immutable`.
+    /// Reports `Invalid value: <new>: field is immutable` if the value has changed.
     pub fn immutable(&mut self, path: &FieldPath, new: &Value, old: &Value) {
         if !same(new, old) {
             self.invalid(path, new.clone(), "field is immutable");
         }
     }
 
-    /// The same for a value of a type that messages print as Go does (`meta.v1.LabelSelector`).
+    /// Like [`Self::immutable`], but prints the value as a Go type such as `meta.v1.LabelSelector`.
     pub(crate) fn immutable_as(
         &mut self,
         path: &FieldPath,
@@ -289,14 +289,15 @@ impl Causes {
         }
     }
 
-    /// A number that must not be below zero.
+    /// Checks that a number is not negative.
     pub fn nonnegative(&mut self, path: &FieldPath, value: &Value) {
         if let Some(number) = value.as_i64().filter(|number| *number < 0) {
             self.invalid(path, number, "must be greater than or equal to 0");
         }
     }
 
-    /// A text that must be one of a set; `Required value` when it is empty.
+    /// Checks that a string is one of the supported values. An empty string is reported as
+    /// `Required value`.
     pub fn one_of(&mut self, path: &FieldPath, value: &str, supported: &[&str]) {
         if value.is_empty() {
             self.required(path, "");
@@ -305,7 +306,7 @@ impl Causes {
         }
     }
 
-    /// Begins the checks of a text field of `parent`, which lies at `path`.
+    /// Starts a chain of checks on a string field of `parent`, which is at `path`.
     pub(crate) fn text<'a>(
         &'a mut self,
         parent: &'a Value,
@@ -320,14 +321,14 @@ impl Causes {
         }
     }
 
-    /// `Unsupported value` for a text outside a set, also for an empty one.
+    /// Reports `Unsupported value` for a string that is not in the set, even an empty one.
     pub(crate) fn supported(&mut self, path: &FieldPath, value: &str, supported: &[&str]) {
         if !supported.contains(&value) {
             self.not_supported(path, value, supported);
         }
     }
 
-    /// Adds a cause that is worded already.
+    /// Adds a cause that is already formatted.
     pub fn add(&mut self, cause: Cause) {
         if self.kept.len() < KEPT_MAX {
             self.kept.push(cause);
@@ -349,12 +350,11 @@ impl Causes {
         self.kept.is_empty()
     }
 
-    /// The number of causes, with those beyond [`KEPT_MAX`].
+    /// The number of causes, including those beyond [`KEPT_MAX`].
     pub fn len(&self) -> usize {
         self.kept.len() + self.dropped
     }
 
-    /// The causes, for a status.
     pub fn into_vec(self) -> Vec<Cause> {
         self.kept
     }
@@ -372,7 +372,8 @@ impl Causes {
     }
 }
 
-/// The checks of one text field. An absent field passes all of them but [`Self::required`].
+/// A chain of checks on one string field. An absent field passes all of them except
+/// [`Self::required`].
 #[derive(Debug)]
 pub(crate) struct TextCheck<'a> {
     causes: &'a mut Causes,
@@ -382,7 +383,8 @@ pub(crate) struct TextCheck<'a> {
 }
 
 impl TextCheck<'_> {
-    /// `Required value` for an absent or empty text, which no later check reports again.
+    /// Reports `Required value` for an absent or empty string. Later checks in the chain then skip
+    /// it.
     pub(crate) fn required(self) -> Self {
         if self.text.is_none_or(str::is_empty) {
             self.causes.required(&self.path.child(self.field), "");
@@ -390,7 +392,7 @@ impl TextCheck<'_> {
         self.unless_empty()
     }
 
-    /// An empty text counts as absent, as in a Go field that is no pointer.
+    /// Treats an empty string as absent, as for a non-pointer field in Go.
     pub(crate) fn unless_empty(self) -> Self {
         Self {
             text: self.text.filter(|text| !text.is_empty()),
@@ -406,7 +408,7 @@ impl TextCheck<'_> {
         }
     }
 
-    /// `Unsupported value` for a text outside a set.
+    /// Reports `Unsupported value` for a string that is not in the set.
     pub(crate) fn one_of(self, supported: &[&str]) {
         if let Some(text) = self.text {
             self.causes
@@ -415,8 +417,7 @@ impl TextCheck<'_> {
     }
 }
 
-/// Whether two values mean the same: an absent field, a null, an empty list and an empty object are
-/// one.
+/// Compares two values, treating an absent field, null, an empty list and an empty object as equal.
 pub fn same(a: &Value, b: &Value) -> bool {
     a == b || (is_empty(a) && is_empty(b))
 }
@@ -430,7 +431,7 @@ fn is_empty(value: &Value) -> bool {
     }
 }
 
-/// A cause about a field; `message` is the whole text behind the field.
+/// Creates a cause for a field. `message` is everything that follows the field's path.
 pub fn field_cause(reason: &str, field: &str, message: String) -> Cause {
     Cause {
         reason: reason.into(),

@@ -1,8 +1,7 @@
-//! Values of Kubernetes' types as its messages print them: Go structs as JSON.
+//! Formats values the way Kubernetes does in error messages: as Go structs encoded in JSON.
 //!
-//! Types of the meta package are printed with their published names and without the fields that
-//! `omitempty` leaves out. All others are printed as Kubernetes holds them inside: with Go's names,
-//! and with every field.
+//! Types from the meta package use their published field names and honor `omitempty`. All others
+//! are printed as Kubernetes' internal types, with Go field names and with every field present.
 
 use std::fmt::Write as _;
 
@@ -11,7 +10,7 @@ use serde_json::Value;
 
 use super::field::Shown;
 
-/// The types whose fields Kubernetes declares in another order than their protobuf numbers have.
+/// The types whose fields are not declared in the order of their protobuf numbers.
 const ORDERS: [(&str, &[&str]); 2] = [
     (
         "io.k8s.api.core.v1.SecurityContext",
@@ -43,7 +42,8 @@ const ORDERS: [(&str, &[&str]); 2] = [
     ),
 ];
 
-/// A value of a type (`core.v1.Taint`, `meta.v1.LabelSelector`) as a message prints it.
+/// Formats a value of a type such as `core.v1.Taint` or `meta.v1.LabelSelector` for an error
+/// message.
 pub fn shown(type_name: &str, value: &Value) -> Shown {
     if value.is_null() {
         return Shown::from(Value::Null);
@@ -55,7 +55,7 @@ pub fn shown(type_name: &str, value: &Value) -> Shown {
         Some(id) => write_struct(&schema, id, value, &mut out),
         None => out = value.to_string(),
     }
-    // Go's encoder escapes the characters that could end a script in a page.
+    // Go's JSON encoder escapes these characters to make its output safe to embed in HTML.
     Shown::text(
         out.replace('&', "\\u0026")
             .replace('<', "\\u003c")
@@ -70,7 +70,7 @@ fn write_struct(schema: &Schema, id: TypeId, value: &Value, out: &mut String) {
     let start = out.len();
     for field in ordered(of) {
         let member = value.get(&field.name).unwrap_or(&Value::Null);
-        // Go's types embed their metadata, so its fields stand beside the others.
+        // Go's types embed their metadata, so its fields are inlined.
         if let (Shape::Object(id), "metadata") = (&field.shape, field.name.as_str()) {
             let mut embedded = String::new();
             write_struct(schema, *id, member, &mut embedded);
@@ -102,12 +102,15 @@ fn ordered(of: &Type) -> Vec<&Field> {
         Some((_, order)) => {
             fields.sort_by_key(|field| order.iter().position(|name| *name == field.name));
         }
+        // Protobuf numbers usually follow the order of declaration. Fields without a number go
+        // last.
         None => fields.sort_by_key(|field| (field.proto_number == 0, field.proto_number)),
     }
     fields
 }
 
 fn write_value(schema: &Schema, shape: &Shape, value: &Value, pointer: bool, out: &mut String) {
+    // A Go field that is not a pointer cannot be null, so an absent one prints as its zero value.
     match (shape, value) {
         (Shape::Object(id), Value::Object(_)) => write_struct(schema, *id, value, out),
         (Shape::Object(id), Value::Null) if !pointer => write_struct(schema, *id, value, out),

@@ -1,6 +1,6 @@
-//! Addresses and ranges of addresses.
+//! Validation of IP addresses and CIDR ranges.
 //!
-//! Source of rules and texts: `k8s.io/apimachinery/pkg/util/validation` (`ip.go`), with
+//! Source of the rules and messages: `k8s.io/apimachinery/pkg/util/validation` (`ip.go`), with
 //! `StrictIPCIDRValidation`.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -12,7 +12,7 @@ use super::field::{Causes, FieldPath};
 const WRONG_IP: &str = "must be a valid IP address, (e.g. 10.9.8.7 or 2001:db8::ffff)";
 const WRONG_RANGE: &str = "must be a valid CIDR value, (e.g. 10.9.8.0/24 or 2001:db8::/64)";
 
-/// Checks that a text is an address that every program reads alike.
+/// Checks that a string is an IP address in a form that all software interprets the same way.
 pub(crate) fn check_ip(value: &Value, path: &FieldPath, causes: &mut Causes) {
     let text = value.as_str().unwrap_or_default();
     if let Err(why) = strict_ip(text) {
@@ -31,7 +31,7 @@ fn strict_ip(text: &str) -> Result<IpAddr, &'static str> {
     }
 }
 
-/// The errors of an address that must have its canonical form.
+/// Validates an IP address that must be in canonical form.
 pub(crate) fn canonical_ip(text: &str) -> Vec<String> {
     match strict_ip(text).map(|ip| ip.to_string()) {
         Ok(canonical) if canonical == text => Vec::new(),
@@ -40,7 +40,7 @@ pub(crate) fn canonical_ip(text: &str) -> Vec<String> {
     }
 }
 
-/// The same for a text that may stay as it was stored.
+/// Like `check_ip`, but accepts an address that is already stored.
 pub(crate) fn check_changed_ip(
     value: &Value,
     stored: &[Value],
@@ -52,7 +52,7 @@ pub(crate) fn check_changed_ip(
     }
 }
 
-/// Checks that a text is a range that every program reads alike.
+/// Checks that a string is a CIDR range in a form that all software interprets the same way.
 pub(crate) fn check_range(text: &str, path: &FieldPath, causes: &mut Causes) {
     let Some(range) = Range::parse(text) else {
         return causes.invalid(path, text, WRONG_RANGE);
@@ -115,7 +115,7 @@ pub(crate) fn warning_for_range(path: &str, text: &str) -> Option<String> {
     differs.then(|| format!("{path}: IPv6 CIDR value {text:?} should be in RFC 5952 canonical format ({canonical:?})"))
 }
 
-/// An address, also one whose numbers begin with zeros, which some programs read as octal numbers.
+/// Parses an IP address leniently. It allows leading zeros, which some software reads as octal.
 pub(crate) fn address(text: &str) -> Option<IpAddr> {
     let without_zeros = || {
         let parts: Vec<&str> = text.split('.').collect();
@@ -138,14 +138,14 @@ pub(crate) fn address(text: &str) -> Option<IpAddr> {
 /// A range of addresses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Range {
-    /// The address that was given, which may lie within the range.
+    /// The address as written, which need not be the first in the range.
     pub(crate) address: IpAddr,
-    /// How many of its first bits the range has in common.
+    /// The prefix length in bits.
     pub(crate) prefix: u8,
 }
 
 impl Range {
-    /// Reads `ADDRESS/PREFIX`, also with leading zeros.
+    /// Parses `ADDRESS/PREFIX`, allowing leading zeros.
     pub(crate) fn parse(text: &str) -> Option<Self> {
         let (ip, prefix) = text.split_once('/')?;
         let address = address(ip)?;
@@ -162,6 +162,7 @@ impl Range {
     pub(crate) fn first(self) -> IpAddr {
         match self.address {
             IpAddr::V4(ip) => {
+                // A `/0` prefix would shift by the full width, which overflows.
                 let mask = u32::MAX
                     .checked_shl(32 - u32::from(self.prefix))
                     .unwrap_or(0);
@@ -176,7 +177,7 @@ impl Range {
         }
     }
 
-    /// Whether the range is a part of another one, and smaller.
+    /// Returns whether this range is a strict subset of `whole`.
     pub(crate) fn is_strictly_within(self, whole: Self) -> bool {
         let of_whole = Self {
             prefix: whole.prefix,

@@ -6,10 +6,10 @@ use serde_json::Value;
 use super::field::{Causes, FieldPath};
 use super::name::{label_value, qualified_name};
 
-/// The type of selectors, for messages that print one.
+/// The Go type name of a label selector, for error messages that print one.
 pub(crate) const LABEL_SELECTOR: &str = "meta.v1.LabelSelector";
 
-/// Checks a map of labels; every fault is one of the map itself, as Kubernetes reports it.
+/// Checks a label map. As in Kubernetes, errors have the path of the map rather than of the entry.
 pub fn check_labels(labels: &Value, path: &FieldPath, causes: &mut Causes) {
     for (key, value) in labels.as_object().into_iter().flatten() {
         causes.invalid_each(path, key.as_str(), qualified_name(key));
@@ -26,7 +26,8 @@ pub(crate) fn check_selector(selector: &Value, path: &FieldPath, causes: &mut Ca
     }
 }
 
-/// Checks one of `matchExpressions`. `comparisons` are the further operators of a node selector.
+/// Checks an entry of `matchExpressions`. `comparisons` lists the additional operators that a node
+/// selector allows.
 pub(super) fn check_requirement(
     requirement: &Value,
     comparisons: &[&str],
@@ -72,7 +73,7 @@ pub(super) fn check_requirement(
     }
 }
 
-/// Whether a selector selects by nothing at all.
+/// Returns whether a selector has no requirements.
 pub(crate) fn is_empty_selector(selector: &Value) -> bool {
     let empty = |field: &str| {
         selector[field]

@@ -1,6 +1,6 @@
 //! The validation of metadata, for every kind.
 //!
-//! Source of rules and texts: `k8s.io/apimachinery/pkg/api/validation` (`objectmeta.go`).
+//! Source of the rules and messages: `k8s.io/apimachinery/pkg/api/validation` (`objectmeta.go`).
 
 use std::collections::BTreeSet;
 
@@ -12,11 +12,11 @@ use super::field::{Causes, FieldPath};
 use super::label;
 use super::name::{NameRule, Prefix, dns_label, qualified_name};
 
-/// All annotations of an object together, keys and values, in bytes.
+/// The maximum total size of an object's annotation keys and values, in bytes.
 const ANNOTATIONS_MAX: usize = 256 << 10;
-/// `metadata.managedFields[].manager` in bytes.
+/// The maximum length of `metadata.managedFields[].manager`, in bytes.
 const MANAGER_MAX: usize = 128;
-/// `metadata.managedFields[].subresource` in bytes.
+/// The maximum length of `metadata.managedFields[].subresource`, in bytes.
 const SUBRESOURCE_MAX: usize = 256;
 
 /// Whether objects of a kind live in namespaces.
@@ -31,9 +31,9 @@ pub enum Scope {
 /// The rule for a kind's finalizer names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Finalizers {
-    /// The names have a domain, or are Kubernetes' own: most kinds.
+    /// Names must have a domain or be one of Kubernetes' own. Most kinds use this rule.
     Qualified,
-    /// Any name will do.
+    /// Names need no domain.
     Any,
 }
 
@@ -76,7 +76,8 @@ pub fn check_new(
     check_mutable(meta, finalizers, &path, causes)
 }
 
-/// Validates the metadata of an update. An absent `resourceVersion` is the caller's to judge.
+/// Validates the metadata of an update. The caller decides how to treat a missing
+/// `resourceVersion`.
 pub fn check_update(new: &Value, old: &Value, finalizers: Finalizers) -> Vec<Cause> {
     let meta = &new["metadata"];
     let was = &old["metadata"];
@@ -147,7 +148,7 @@ pub fn check_annotations(annotations: &Value, path: &FieldPath, causes: &mut Cau
     let mut size = 0;
     for (key, value) in annotations.as_object().into_iter().flatten() {
         size += key.len() + value.as_str().map_or(0, str::len);
-        // Unlike labels, the keys of annotations may have capitals in their prefix.
+        // Unlike label keys, annotation keys may have uppercase letters in their prefix.
         causes.invalid_each(path, key.as_str(), qualified_name(&key.to_lowercase()));
     }
     if size > ANNOTATIONS_MAX {
@@ -221,7 +222,7 @@ pub(crate) fn is_standard_or_qualified_finalizer(name: &str) -> bool {
     name.contains('/') || matches!(name, "kubernetes" | ORPHAN | FOREGROUND)
 }
 
-/// A finalizer without a domain must be one of Kubernetes' own.
+/// Checks that a finalizer without a domain is one of Kubernetes' own.
 pub(crate) fn check_known_finalizer(name: &str, path: &FieldPath, causes: &mut Causes) {
     if !is_standard_or_qualified_finalizer(name) {
         causes.invalid(

@@ -14,7 +14,6 @@ use super::volume::check_descending_path;
 
 const EFFECTS: [&str; 3] = ["NoSchedule", "PreferNoSchedule", "NoExecute"];
 
-/// Checks tolerations.
 pub(crate) fn check_tolerations(tolerations: &[Value], path: &FieldPath, causes: &mut Causes) {
     for (index, toleration) in tolerations.iter().enumerate() {
         let path = path.index(index);
@@ -38,6 +37,7 @@ pub(crate) fn check_tolerations(tolerations: &[Value], path: &FieldPath, causes:
             "" | "Equal" => {
                 let wrong = label_value(value);
                 if !wrong.is_empty() {
+                    // Kubernetes reports an invalid value under `operator`.
                     causes.invalid(&path.child("operator"), value, wrong.join(";"));
                 }
             }
@@ -49,8 +49,8 @@ pub(crate) fn check_tolerations(tolerations: &[Value], path: &FieldPath, causes:
                     "value must be empty when `operator` is 'Exists'",
                 );
             }
-            // Comparisons belong to a feature that is off; Kubernetes names them only to a client
-            // that uses them.
+            // These operators are behind a feature gate that is off. Kubernetes lists them as
+            // supported only in the error for a client that uses them.
             "Lt" | "Gt" => causes.not_supported(
                 &path.child("operator"),
                 operator,
@@ -86,7 +86,6 @@ pub(crate) fn check_taints(taints: &[Value], path: &FieldPath, causes: &mut Caus
     }
 }
 
-/// Checks `affinity`.
 pub(crate) fn check_affinity(affinity: &Value, path: &FieldPath, causes: &mut Causes) {
     const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
     const PREFERRED: &str = "preferredDuringSchedulingIgnoredDuringExecution";
@@ -298,7 +297,7 @@ pub(crate) fn check_security_context(context: &Value, path: &FieldPath, causes: 
 }
 
 fn check_app_armor(profile: &Value, path: &FieldPath, causes: &mut Causes) {
-    /// The longest path in Linux, without its end.
+    /// Linux's maximum path length, excluding the terminating NUL.
     const PROFILE_MAX: usize = 4095;
     if profile.is_null() {
         return;

@@ -1,4 +1,4 @@
-//! The specs of pods and of the templates of pods.
+//! Validation of the spec of a pod or pod template.
 
 use coracle_api::json::{items, text};
 use serde_json::Value;
@@ -11,12 +11,11 @@ use super::meta::check_annotations;
 use super::name::{dns_label, dns_subdomain, dns_subdomain_with_underscores, qualified_name};
 use super::{placement, resources, system, volume};
 
-/// Whether a spec is a pod's own or a template's.
+/// Whether a spec belongs to a pod or to a template.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Owner<'a> {
-    /// The pod's of this name: everything that a pod gets by default must be there.
+    /// The pod with this name. All of a pod's defaults must already be set.
     Pod(&'a str),
-    /// A template's.
     Template,
 }
 
@@ -54,7 +53,8 @@ pub(crate) fn check_own_annotations(annotations: &Value, path: &FieldPath, cause
     }
 }
 
-/// Checks a pod spec, in Kubernetes' order.
+/// Checks a pod spec. The order of the checks matches Kubernetes, so that errors are listed in the
+/// same order.
 pub(crate) fn check(spec: &Value, owner: Owner<'_>, path: &FieldPath, causes: &mut Causes) {
     let grace = spec["terminationGracePeriodSeconds"].as_i64();
     if grace.is_none() {
@@ -129,7 +129,7 @@ fn check_host_network(spec: &Value, owner: Owner<'_>, path: &FieldPath, causes: 
     for (container_index, container) in items(spec, "containers").iter().enumerate() {
         for (port_index, port) in items(container, "ports").iter().enumerate() {
             let host = port["hostPort"].as_i64().unwrap_or(0);
-            // A template's ports are completed when its pods are made.
+            // A template may omit `hostPort`, which is defaulted when its pods are created.
             let is_final = owner != Owner::Template || host != 0;
             if is_final && host != port["containerPort"].as_i64().unwrap_or(0) {
                 let at = path
@@ -279,7 +279,7 @@ mod tests {
         texts(causes.into_vec())
     }
 
-    /// A spec of one container with more fields.
+    /// Returns a spec with one container that has these additional fields.
     fn with(container: &Value) -> Value {
         let mut whole = json!({"name": "a", "image": "b"});
         whole

@@ -6,14 +6,11 @@ use serde_json::Value;
 use super::field::{Causes, FieldPath};
 use super::name::{port_name, port_number};
 
-/// Which probe it is; each may do something that the others may not.
+/// The kind of probe. Each kind has slightly different rules.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
-    /// `livenessProbe`.
     Liveness,
-    /// `readinessProbe`.
     Readiness,
-    /// `startupProbe`.
     Startup,
 }
 
@@ -69,7 +66,7 @@ pub(crate) fn check_lifecycle(
     }
 }
 
-/// Checks that there is exactly one handler, and that one.
+/// Checks that exactly one handler is set, and validates it.
 fn check_handler(handler: &Value, grace: Option<i64>, path: &FieldPath, causes: &mut Causes) {
     let mut given = ["exec", "httpGet", "tcpSocket", "grpc", "sleep"]
         .into_iter()

@@ -1,4 +1,5 @@
-//! Requests and limits of containers: names, amounts, and that no request is more than its limit.
+//! Validation of resource requests and limits: their names, their amounts, and that no request
+//! exceeds its limit.
 
 pub(crate) use coracle_api::workload::pod::quantity;
 
@@ -31,7 +32,8 @@ pub(crate) fn check(resources: &Value, path: &FieldPath, causes: &mut Causes) {
     }
 }
 
-/// Checks `spec.resources`: the containers must fit into it. `path` is its own.
+/// Checks the pod-level `spec.resources`, which the containers must fit into. `path` is the path of
+/// that field.
 pub(crate) fn check_of_pod(spec: &Value, path: &FieldPath, causes: &mut Causes) {
     let whole = &spec["resources"];
     if !items(whole, "claims").is_empty() {
@@ -78,14 +80,15 @@ pub(crate) fn check_of_pod(spec: &Value, path: &FieldPath, causes: &mut Causes) 
     }
 }
 
-/// Checks a plain list of amounts, as in `overhead`: Kubernetes reports it as if it were limits.
+/// Checks a plain list of amounts such as `overhead`. Kubernetes reports its errors as if they were
+/// limits.
 pub(crate) fn check_overhead(list: &Value, path: &FieldPath, causes: &mut Causes) {
     for (name, amount) in list.as_object().into_iter().flatten() {
         check_entry(name, amount, &path.child("limits").key(name), causes);
     }
 }
 
-/// Checks an amount that must not be negative, and be whole where only whole ones make sense.
+/// Checks that an amount is not negative, and that it is an integer for countable resources.
 pub(crate) fn check_amount(name: &str, amount: &Value, path: &FieldPath, causes: &mut Causes) {
     let Some(quantity) = quantity(amount) else {
         return;
@@ -143,6 +146,8 @@ fn check_against_limit(
     path: &FieldPath,
     causes: &mut Causes,
 ) {
+    // Extended resources and huge pages cannot be overcommitted, so their request must equal their
+    // limit.
     let overcommit = is_native(name) && !is_huge_page(name);
     let limit_value = &resources["limits"][name];
     let Some(limit) = quantity(limit_value) else {
@@ -173,7 +178,7 @@ fn check_against_limit(
     }
 }
 
-/// An amount as Kubernetes writes it.
+/// Formats an amount in Kubernetes' canonical form.
 pub(crate) fn quantity_text(value: &Value) -> String {
     let text = value
         .as_str()
@@ -181,7 +186,8 @@ pub(crate) fn quantity_text(value: &Value) -> String {
     Quantity::canonical(&text).unwrap_or(text)
 }
 
-/// Kubernetes' own resources: without a domain, or in `kubernetes.io`.
+/// Returns whether this is one of Kubernetes' own resources, which have no domain or one in
+/// `kubernetes.io`.
 pub(crate) fn is_native(name: &str) -> bool {
     !name.contains('/') || name.contains("kubernetes.io/")
 }
@@ -191,12 +197,13 @@ fn is_huge_page(name: &str) -> bool {
 }
 
 fn is_extended(name: &str) -> bool {
+    // A quota refers to the resource as `requests.<name>`, which must be a valid name too.
     !is_native(name)
         && !name.starts_with("requests.")
         && qualified_name(&format!("requests.{name}")).is_empty()
 }
 
-/// Resources that are counted, not measured.
+/// Returns whether a resource is only available in whole units.
 fn is_integer(name: &str) -> bool {
     is_extended(name)
         || matches!(

@@ -5,12 +5,12 @@ use serde_json::Value;
 
 use super::field::{Causes, FieldPath};
 
-/// The longest name of a sysctl, in bytes.
+/// The maximum length of a sysctl name, in bytes.
 const SYSCTL_MAX: usize = 253;
 const SYSCTL: &str = r"must have at most 253 characters and match regex ^([a-z0-9]([-_a-z0-9]*[a-z0-9])?[\./])*[a-z0-9]([-_a-z0-9]*[a-z0-9])?$";
 const NOT_WINDOWS: &str = "cannot be set for a windows pod";
 
-/// Checks the sysctls of a pod: those that belong to a namespace of the host cannot be set.
+/// Checks a pod's sysctls. A sysctl cannot be set if the pod shares its namespace with the host.
 pub(crate) fn check_sysctls(spec: &Value, path: &FieldPath, causes: &mut Causes) {
     let sysctls = items(&spec["securityContext"], "sysctls");
     for (index, sysctl) in sysctls.iter().enumerate() {
@@ -52,9 +52,9 @@ fn is_sysctl(name: &str) -> bool {
     name.len() <= SYSCTL_MAX && name.split(['.', '/']).all(is_segment)
 }
 
-/// The field of a pod's spec that says whether a sysctl's namespace is the host's.
+/// Returns the pod spec field that makes the pod share this sysctl's namespace with the host.
 fn namespace_of(sysctl: &str) -> Option<&'static str> {
-    // Either sign parts the names, and the first one says which.
+    // Either dots or slashes separate the segments. The first separator determines which.
     let slashes = sysctl
         .find(['.', '/'])
         .is_some_and(|at| sysctl.as_bytes()[at] == b'/');
@@ -73,7 +73,7 @@ fn namespace_of(sysctl: &str) -> Option<&'static str> {
     }
 }
 
-/// Checks `os`, and that a pod asks for nothing that this system does not have.
+/// Checks `os`, and that the pod uses no fields that its operating system does not support.
 pub(crate) fn check_os(spec: &Value, path: &FieldPath, causes: &mut Causes) {
     let at = path.child("os");
     match spec["os"]["name"].as_str() {
@@ -97,8 +97,8 @@ pub(crate) fn check_os(spec: &Value, path: &FieldPath, causes: &mut Causes) {
 }
 
 fn check_windows(spec: &Value, path: &FieldPath, causes: &mut Causes) {
-    // A field that may be false is set as soon as it is given, one that counts as false without
-    // being given is not.
+    // An explicit `false` counts as set, except for `hostPID` and `hostIPC`, where Go cannot
+    // distinguish it from an absent field.
     const OF_POD: [(&str, &str); 15] = [
         ("securityContext", "appArmorProfile"),
         ("securityContext", "seLinuxOptions"),
@@ -155,7 +155,7 @@ fn check_windows(spec: &Value, path: &FieldPath, causes: &mut Causes) {
     });
 }
 
-/// Calls for each container of a pod, with its path, in Kubernetes' order.
+/// Calls `look` with each container of a pod and its path, in Kubernetes' order.
 pub(crate) fn each_container(
     spec: &Value,
     path: &FieldPath,

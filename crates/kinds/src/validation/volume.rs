@@ -1,4 +1,4 @@
-//! Volumes of a pod: each has a name of its own and exactly one source.
+//! Validation of a pod's volumes. Each must have a unique name and exactly one source.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +13,7 @@ use super::resources::quantity;
 
 const FILE_MODE: &str = "must be a number between 0 and 0777 (octal), both inclusive";
 
-/// Every source that a volume can have, in the order in which Kubernetes looks for them.
+/// All volume sources, in the order in which Kubernetes checks them.
 const SOURCES: [&str; 30] = [
     "emptyDir",
     "hostPath",
@@ -56,6 +56,8 @@ pub(crate) fn check_volumes(
     causes: &mut Causes,
 ) -> BTreeSet<String> {
     let mut names = BTreeSet::new();
+    // An ephemeral volume gets a claim named `<pod>-<volume>`. That name must be valid, and no
+    // other volume may refer to it.
     let made = |volume: &&Value| !volume["ephemeral"].is_null();
     let claims: Vec<String> = volumes
         .iter()
@@ -356,7 +358,7 @@ fn check_downward_file(file: &Value, path: &FieldPath, causes: &mut Causes) {
     check_mode(&file["mode"], &path.child("mode"), causes);
 }
 
-/// Checks a `fieldRef` against the fields that its place supports.
+/// Checks a `fieldRef` against the fields that are supported where it is used.
 pub(crate) fn check_field_ref(
     field: &Value,
     supported: &[&str],
@@ -443,7 +445,7 @@ fn check_mode(mode: &Value, path: &FieldPath, causes: &mut Causes) {
     }
 }
 
-/// A path inside a volume: relative, without steps back.
+/// Checks that a path stays inside its volume: it must be relative and contain no `..`.
 pub(crate) fn check_descending_path(target: &str, path: &FieldPath, causes: &mut Causes) {
     if target.starts_with('/') {
         causes.invalid(path, target, "must be a relative path");
@@ -453,6 +455,8 @@ pub(crate) fn check_descending_path(target: &str, path: &FieldPath, causes: &mut
 
 fn check_local_path(target: &str, path: &FieldPath, causes: &mut Causes) {
     check_descending_path(target, path, causes);
+    // Names that start with `..` are reserved for the volume's own bookkeeping, such as `..data` in
+    // Kubernetes.
     if target.starts_with("..") && !target.starts_with("../") && target != ".." {
         causes.invalid(path, target, "must not start with '..'");
     }

@@ -1,11 +1,11 @@
-//! Where clusters in memory keep the machine code of their images.
+//! Where in-memory clusters cache the compiled code of their images.
 
 use std::path::{Path, PathBuf};
 
-/// The choice of a folder.
+/// The location of the code cache.
 #[derive(Clone, Debug, Default)]
 pub enum CodeCache {
-    /// In cargo's target folder, if this program is a test or a bench there.
+    /// Inside Cargo's target directory, if the running binary is a test or benchmark there.
     #[default]
     BesideTests,
     At(PathBuf),
@@ -22,8 +22,8 @@ impl CodeCache {
     }
 }
 
-/// Cargo puts tests into `deps`, and locks the folder above. `cargo clean` removes the code with
-/// them.
+/// Detects a Cargo test binary: Cargo puts tests in `deps` and keeps a lock file in the parent
+/// directory. `cargo clean` removes the cache along with the tests.
 fn beside_tests(program: &Path) -> Option<PathBuf> {
     let profile = program
         .parent()

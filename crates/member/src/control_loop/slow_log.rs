@@ -1,5 +1,5 @@
-//! The log lines that explain a stall: slow steps and changes of the leader. Each kind appears at
-//! most once a second.
+//! Log lines that explain a stall: slow steps and leader changes. Each kind is logged at most once
+//! per second.
 
 use std::time::Duration;
 
@@ -7,11 +7,10 @@ use coracle_base::Instant;
 use coracle_engine::Input;
 use coracle_raft::MemberId;
 
-/// A step of this length delays a heartbeat.
+/// A step that takes this long delays a heartbeat.
 const SLOW_STEP: Duration = Duration::from_millis(100);
 const LINE_EVERY: Duration = Duration::from_secs(1);
 
-/// The state behind those lines.
 #[derive(Debug, Default)]
 pub(super) struct SlowLog {
     slow: Throttle,
@@ -25,7 +24,7 @@ pub(super) struct SlowLog {
 }
 
 impl SlowLog {
-    /// Notes an input, and returns its name for the log.
+    /// Records an input, and returns its name for the log.
     pub(super) fn note(&mut self, input: &Input) -> &'static str {
         match input {
             Input::Gone(member) if self.leader == Some(*member) => {
@@ -49,8 +48,8 @@ impl SlowLog {
         }
     }
 
-    /// Logs a slow step. A step that applied no revisions spent its time in the controllers, or
-    /// waited for a processor.
+    /// Logs the step if it was slow. A step that applied no revisions spent its time in the
+    /// controllers or waiting for a CPU.
     pub(super) fn stepped(
         &mut self,
         me: MemberId,
@@ -75,7 +74,7 @@ impl SlowLog {
         }
     }
 
-    /// Logs the end of the previous lead, and the start of the next.
+    /// Logs the loss of the previous leader and the election of the next one.
     pub(super) fn leader_changed(&mut self, me: MemberId, leader: Option<MemberId>, now: Instant) {
         let before = std::mem::replace(&mut self.leader, leader);
         let lasted = now.saturating_since(std::mem::replace(&mut self.since, now));
@@ -115,7 +114,7 @@ struct Throttle {
 }
 
 impl Throttle {
-    /// The number of lines skipped since the last one, if a line may appear now.
+    /// If a line may be logged now, returns how many were skipped since the last one.
     fn pass(&mut self, now: Instant) -> Option<u64> {
         if now < self.next {
             self.skipped += 1;

@@ -1,5 +1,5 @@
-//! Starts the servers that clients outside the process reach: ports of Services, Ingresses, the
-//! host's network and the DNS.
+//! Starts the servers for clients outside the process: Service ports, Ingresses, the host network
+//! and DNS.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -11,17 +11,19 @@ use coracle_replica::{Error, ErrorKind};
 
 use crate::member::{Member, Process};
 
-/// The host that the certificate for hosts without one names. No client trusts it, and no host has
-/// the name.
+/// The host name in the fallback certificate for Ingress hosts that have none. No client trusts
+/// this certificate, and no real host has this name.
 const DEFAULT_HOST: &str = "ingress.coracle.invalid";
 
-/// Returns the address of the DNS, if this member serves it on the machine.
+/// Starts the servers, and returns the DNS server's address if this member serves DNS on the
+/// machine.
 pub(super) async fn start(
     process: &Process,
     member: &mut Member,
 ) -> Result<Option<SocketAddr>, Error> {
     let settings = &process.settings;
     let plane = Arc::clone(&member.api.data_plane);
+    // Members in one process would compete for the same ports, so only the leader opens them.
     let opens = if process.is_single() {
         Opens::Always
     } else {
@@ -70,7 +72,7 @@ pub(super) async fn start(
             );
         }
     }
-    // Members of one process would want the same address: the first has it.
+    // Members in one process would compete for the same address, so only the first one serves DNS.
     let Some(address) = settings
         .dns_address
         .filter(|_| Some(member.id) == process.members().next())

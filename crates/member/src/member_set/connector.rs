@@ -13,7 +13,7 @@ use super::servers::Servers;
 use super::spin::SpinDetector;
 
 impl MemberSet {
-    /// A handle for clients that may outlive this set.
+    /// Returns a handle for clients, which may outlive this set.
     pub fn connector(&self) -> Connector {
         Connector {
             servers: Arc::clone(&self.servers),
@@ -22,7 +22,7 @@ impl MemberSet {
     }
 }
 
-/// The way of a client in this process to the members.
+/// Connects clients inside this process to the members.
 #[derive(Clone, Debug)]
 pub struct Connector {
     servers: Arc<Servers>,
@@ -30,7 +30,7 @@ pub struct Connector {
 }
 
 impl Connector {
-    /// Sends an administrator's request to one member, or to any.
+    /// Sends a request as an administrator, either to a specific member or to any.
     pub async fn send(
         &self,
         member: Option<MemberId>,
@@ -50,7 +50,7 @@ impl Connector {
         }
     }
 
-    /// The newest view of the member that answers.
+    /// Returns the latest view of the member that currently serves requests.
     pub fn view(&self) -> View {
         self.servers.best().replica.view()
     }

@@ -13,7 +13,7 @@ use futures_util::future::BoxFuture;
 use super::MemberSet;
 use crate::services;
 
-/// How often a start tries a Service of the host until it answers.
+/// How often startup retries a host Service until it responds.
 const SERVICE_RETRY: Duration = Duration::from_millis(10);
 
 impl MemberSet {
@@ -36,11 +36,11 @@ impl MemberSet {
         }
     }
 
-    /// Applies the objects of `ClusterBuilder::service`, and waits until each Service
-    /// takes connections.
+    /// Applies the objects of `ClusterBuilder::service`, and waits until each Service accepts
+    /// connections.
     ///
-    /// A Service that stays silent does not fail the start: only a running cluster lets its user
-    /// remove the cause, such as a taint.
+    /// An unresponsive Service does not fail the start, because the user needs a running cluster to
+    /// fix the cause, such as a taint.
     pub(crate) async fn publish_services(&self, patience: Duration) -> ClusterResult<()> {
         let names = &self.process.settings.services;
         for (name, request) in names

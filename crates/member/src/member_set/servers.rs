@@ -1,4 +1,4 @@
-//! Finds a living member for the clients inside this process, which outlive any one member.
+//! Finds a running member for the clients inside this process, which can outlive any one member.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -8,8 +8,8 @@ use std::time::Duration;
 use coracle_raft::MemberId;
 use coracle_server::http::HttpServer;
 
-/// How long a refusal takes. A client that retries without a back-off would otherwise spin, and
-/// hold a paused clock.
+/// The delay before a connection is refused. Without it, a client that retries without backoff
+/// would spin and keep a paused clock from advancing.
 const REFUSAL_WAIT: Duration = Duration::from_millis(100);
 
 /// The latest server of each member of this process, running or not.
@@ -17,7 +17,7 @@ const REFUSAL_WAIT: Duration = Duration::from_millis(100);
 pub struct Servers(RwLock<BTreeMap<MemberId, Arc<HttpServer>>>);
 
 impl Servers {
-    /// A member has started.
+    /// Records the server of a member that has just started.
     pub(super) fn set(&self, id: MemberId, server: &Arc<HttpServer>) {
         self.0
             .write()
@@ -25,8 +25,8 @@ impl Servers {
             .insert(id, Arc::clone(server));
     }
 
-    /// The first running member that has caught up, or else one that is starting, or else a stopped
-    /// one.
+    /// Returns the first running member that has caught up. Falls back to one that is still
+    /// starting, and then to a stopped one.
     pub fn best(&self) -> Arc<HttpServer> {
         let servers = self.0.read().unwrap_or_else(PoisonError::into_inner);
         let rank = |server: &&Arc<HttpServer>| {
@@ -43,7 +43,8 @@ impl Servers {
         )
     }
 
-    /// The server of one member, or of any. A stopped member refuses, as its socket would.
+    /// Returns the server of a specific member, or of any. A stopped member refuses the connection,
+    /// as its socket would.
     pub(super) async fn connect(&self, member: Option<MemberId>) -> io::Result<Arc<HttpServer>> {
         let server = match member {
             Some(id) => self

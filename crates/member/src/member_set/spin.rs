@@ -1,8 +1,8 @@
 //! Fails a test whose virtual clock cannot advance, because a client sends requests without ever
 //! waiting.
 //!
-//! tokio advances a paused clock only when every task waits. No timer fires during such a loop, so
-//! the requests themselves look at real time.
+//! tokio advances a paused clock only when every task is waiting. No timer fires during such a
+//! loop, so the requests themselves check the real time.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -12,17 +12,17 @@ use std::time::{Duration, Instant};
 use coracle_replica::clock::Clock;
 use tokio_util::sync::CancellationToken;
 
-/// The real time that requests may take at one virtual instant, unless the builder says otherwise.
+/// The default limit on the real time that requests may take at one virtual instant.
 const SPIN_TIMEOUT: Duration = Duration::from_secs(20);
-/// Fewer requests at one virtual instant are no loop.
+/// The minimum number of requests at one virtual instant that counts as a loop.
 const REQUESTS_MIN: u64 = 1_000;
-/// The most that a pause between two requests counts. A longer one is other work, such as a
+/// The cap on how much a gap between two requests counts. A longer gap is other work, such as
 /// compilation.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
-/// The most distinct requests that are counted, and the bytes of each name.
+/// Limits on the number of distinct requests that are counted, and on the length of each name.
 const NAMES_MAX: usize = 1_024;
 const NAME_BYTES_MAX: usize = 256;
-/// How many of them a failure names.
+/// How many of the most frequent requests a failure message lists.
 const NAMES_SHOWN: usize = 5;
 
 /// Watches the requests of the host's clients.
@@ -30,7 +30,7 @@ const NAMES_SHOWN: usize = 5;
 pub(super) struct SpinDetector {
     clock: Clock,
     timeout: Duration,
-    /// Stops the cluster, so that every other wait ends and reports `failure`.
+    /// Stops the cluster, so that every other waiter wakes up and reports `failure`.
     stop: CancellationToken,
     failure: Arc<OnceLock<String>>,
     burst: Mutex<Burst>,
@@ -65,8 +65,8 @@ impl SpinDetector {
         }
     }
 
-    /// Counts a request. Once the clock has stood still for too long, it panics, which ends the
-    /// caller's loop.
+    /// Counts a request. Panics to break the caller's loop if the clock has stood still for too
+    /// long.
     pub(super) fn note(&self, name: impl FnOnce() -> String) {
         if !self.clock.is_virtual() {
             return;
@@ -79,12 +79,13 @@ impl SpinDetector {
                 .set(self.verdict.get_or_init(|| burst.describe()).clone());
             self.stop.cancel();
         }
+        // Release the lock before panicking, so that it is not poisoned.
         drop(burst);
         self.fail_the_test();
     }
 
-    /// Panics if a client has spun. The first panic may have ended only a spawned task, whose
-    /// result no test reads.
+    /// Panics if a client was caught spinning. This can be called again, because the first panic
+    /// may have hit only a spawned task whose result no test reads.
     pub(super) fn fail_the_test(&self) {
         if let Some(verdict) = self.verdict.get().filter(|_| !std::thread::panicking()) {
             panic!("{verdict}");
@@ -107,7 +108,7 @@ impl Burst {
         self.requests += 1;
         let mut name = name();
         name.truncate(name.floor_char_boundary(NAME_BYTES_MAX));
-        // A loop may begin after many other requests, so single ones give their places up.
+        // A loop may start after many other requests, so evict rare names to make room.
         if self.by_name.len() >= NAMES_MAX && !self.by_name.contains_key(&name) {
             self.by_name.retain(|_, count| {
                 *count /= 2;
@@ -134,7 +135,7 @@ impl Burst {
     }
 }
 
-/// The name of a request, without the parts of its query that change in a loop.
+/// Names a request, leaving out the parts of its query that change between loop iterations.
 pub(super) fn name(method: &str, path: &str, query: &[(String, String)]) -> String {
     let is_watch = query
         .iter()
@@ -142,7 +143,7 @@ pub(super) fn name(method: &str, path: &str, query: &[(String, String)]) -> Stri
     format!("{} {path}", if is_watch { "WATCH" } else { method })
 }
 
-/// The same for a plain request.
+/// Like [`name`], for a plain request.
 pub(super) fn name_of(request: &coracle_api::Request) -> String {
     name(
         &format!("{:?}", request.method).to_uppercase(),

@@ -1,4 +1,4 @@
-//! The start of a node that runs containers on Docker Engine beside WebAssembly.
+//! Starts a node that runs containers on Docker Engine alongside WebAssembly.
 
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::path::Path;
@@ -23,10 +23,11 @@ use super::real_node::Making;
 use crate::config::{ClusterClock, ClusterConfig};
 use crate::member::Process;
 
-/// The most processes and threads of a container, which contains a fork bomb.
+/// The maximum number of processes and threads per container, as a defense against fork bombs.
 const PROCESSES_MAX: u32 = 4_096;
 
-/// The Engine's socket, where containers are wanted; no Engine knows virtual time.
+/// Returns the Docker Engine socket if containers are enabled. Docker cannot follow virtual time,
+/// so it is disabled there.
 pub(super) fn socket(options: &ClusterConfig) -> Option<&Path> {
     options
         .docker
@@ -34,7 +35,7 @@ pub(super) fn socket(options: &ClusterConfig) -> Option<&Path> {
         .filter(|_| options.clock == ClusterClock::System)
 }
 
-/// Starts helpers on the Engine that change the host's network.
+/// Starts helper containers that change the host's network.
 #[derive(Debug)]
 struct OnEngine(HelperOptions);
 
@@ -57,7 +58,8 @@ impl Connector for Translated {
     }
 }
 
-/// The launcher of host network helpers, if the program can act as one and an Engine is configured.
+/// Returns the launcher for host network helpers, if this binary can act as a helper and Docker
+/// Engine is configured.
 pub(super) fn helpers(options: &ClusterConfig, identity: &Identity) -> Option<Box<dyn Helpers>> {
     let arguments = options.host_network_helper.clone()?;
     let socket = socket(options)?.to_owned();
@@ -68,8 +70,8 @@ pub(super) fn helpers(options: &ClusterConfig, identity: &Identity) -> Option<Bo
     })))
 }
 
-/// A range for the pods of a new node that the Engine has free; `None` for a node that the cluster
-/// has already.
+/// Reserves a pod range for a new node that is free on Docker Engine. Returns `None` if the node
+/// already exists in the cluster.
 pub(super) async fn free_range(
     process: &Process,
     api: &ApiServer,
@@ -88,7 +90,7 @@ pub(super) async fn free_range(
     range::reserve(&view, &api.options, docker, config.capacity.pods).await
 }
 
-/// Starts both runtimes, and records the Engine's features in the node's configuration.
+/// Starts both runtimes, and records Docker Engine's features in the node's configuration.
 pub(super) fn beside_wasm(
     making: &Making<'_>,
     config: &mut NodeConfig,
@@ -120,6 +122,8 @@ pub(super) fn beside_wasm(
         .process
         .images
         .set_docker(&config.name, Arc::clone(&docker));
+    // Without a data directory, the runtime's state is not covered by the paths that are already
+    // protected.
     if making.folder.is_none() {
         config.protected_paths.push(docker.state_dir().to_owned());
     }

@@ -1,5 +1,5 @@
-//! Makes the fake Nodes of a start. The leader's node loop finds them by their annotation, as it
-//! finds those of a user.
+//! Creates the fake Nodes during startup. The leader's node loop finds them by their annotation,
+//! just as it finds those that a user creates.
 
 use std::net::Ipv4Addr;
 
@@ -13,17 +13,17 @@ use futures_util::future::try_join_all;
 use super::registration::{PREFIX, prefix_for, register};
 use crate::config::ClusterConfig;
 
-/// The Nodes that are made at a time. The first ones go one by one, so that their ranges follow
-/// their numbers.
+/// How many Nodes are created concurrently. The first ones are created one at a time, so that their
+/// pod ranges follow their numbers.
 const WAVE: usize = 64;
-/// The prefix of the widest range of a fake node.
+/// The prefix length of the widest range that a fake node can have.
 const WIDEST: u8 = 16;
 
 fn prefix(options: &ClusterConfig) -> u8 {
     prefix_for(WIDEST, options.capacity.unwrap_or(FAKE_CAPACITY).pods).unwrap_or(WIDEST)
 }
 
-/// Refuses more fake nodes than a /8 has ranges.
+/// Rejects more fake nodes than there are pod ranges in a /8.
 pub(super) fn check(options: &ClusterConfig) -> Result<(), String> {
     let asked = options.fake_nodes;
     let most = 1_usize << (prefix(options) - 8);
@@ -35,7 +35,7 @@ pub(super) fn check(options: &ClusterConfig) -> Result<(), String> {
     Ok(())
 }
 
-/// Makes the Nodes that the cluster lacks.
+/// Creates the fake Nodes that do not exist yet.
 pub(super) async fn make(options: &ClusterConfig, api: &ApiServer) -> Result<(), Error> {
     let mut wave = Vec::new();
     for index in 0..options.fake_nodes {
@@ -57,8 +57,8 @@ async fn make_one(options: &ClusterConfig, api: &ApiServer, index: usize) -> Res
     register(api, &mut config, wide_range(prefix(options), index as u32)).await
 }
 
-/// The range of a node that needs more than the API server gives. Each width has its own reserved
-/// /8 behind 240.0.0.0/8.
+/// Returns the range for a node that needs more addresses than the API server assigns. Each width
+/// has its own reserved /8 after 240.0.0.0/8.
 fn wide_range(prefix: u8, index: u32) -> Option<(Ipv4Addr, u8)> {
     let first = u32::from_be_bytes([240 + (PREFIX - prefix), 0, 0, 0]);
     let network = Ipv4Addr::from(first + (index << (32 - prefix)));

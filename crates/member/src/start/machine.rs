@@ -1,4 +1,4 @@
-//! Facts about the machine: its name, size, resolver and system. Nothing here decides anything.
+//! Reads facts about the machine: its name, capacity, resolver and operating system.
 
 use std::fs;
 use std::path::Path;
@@ -32,9 +32,9 @@ pub(super) fn machine_capacity() -> Capacity {
     }
 }
 
-/// The machine's own resolver, as it is now.
+/// Reads the machine's current resolver configuration.
 pub(super) fn machine_resolver() -> coracle_runtime::Resolver {
-    // Windows has no such files, and every user may create these paths there.
+    // Windows has no such files, and any user could create them at these paths.
     if cfg!(windows) {
         return coracle_runtime::Resolver::default();
     }
@@ -68,13 +68,15 @@ fn parse_resolver(text: &str) -> coracle_runtime::Resolver {
     resolver
 }
 
-/// Describes the machine and the pods' disk, which holds the data directory or the temporary files.
+/// Describes the machine in the node's configuration. The pods' disk is the one that holds the data
+/// directory, or else the temporary directory.
 pub(super) fn describe_machine(config: &mut NodeConfig, data_dir: Option<&Path>) {
     let disk = coracle_server::member_health::disk_space(data_dir.unwrap_or(&std::env::temp_dir()))
         .map(|(_, all)| all);
     config
         .extended
         .extend(disk.map(|bytes| ("ephemeral-storage".to_owned(), bytes)));
+    // Kubernetes uses Go's names for architectures and operating systems.
     config.architecture = match std::env::consts::ARCH {
         "x86_64" => "amd64".into(),
         "aarch64" => "arm64".into(),

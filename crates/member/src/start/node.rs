@@ -1,4 +1,4 @@
-//! The start of a member's nodes.
+//! Starts a member's nodes.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use super::real_node::join;
 use crate::config::ClusterClock;
 use crate::member::{Member, Process};
 
-/// Starts the loop of a member's nodes, and the node that runs pods where the member has one.
+/// Starts a member's node loop, and its real node if it has one.
 pub(crate) async fn start(process: &Process, member: &mut Member) -> Result<(), Error> {
     if !process.settings.has_controllers() {
         return Ok(());
@@ -40,10 +40,11 @@ pub(crate) async fn start(process: &Process, member: &mut Member) -> Result<(), 
     Ok(())
 }
 
-/// Starts the controllers that need this member's key or its node's disk. They must not act on the
-/// empty view of a starting member.
+/// Starts the controllers that need this member's key or its node's disk. Call this only after the
+/// member has caught up, because they must not act on an empty view.
 pub(crate) fn start_controllers(process: &Process, member: &mut Member) {
     let options = &process.settings;
+    // A worker does not have the cluster's signing keys.
     if !member.api.replica.is_worker {
         member.spawn(
             "the signer of certificates",
@@ -89,8 +90,8 @@ pub(crate) fn start_controllers(process: &Process, member: &mut Member) {
     }
 }
 
-/// Starts the controller that deletes the Nodes of removed members. The list of members must have
-/// this member's name by now.
+/// Starts the controller that deletes the Nodes of removed members. This member must already be in
+/// the member list.
 pub(crate) fn start_removals(process: &Process, member: &mut Member) {
     if !member.api.replica.is_worker {
         let controller = RemovedNodes::new(member.id, process.name_of(member.id));
@@ -103,7 +104,7 @@ pub(crate) fn start_removals(process: &Process, member: &mut Member) {
     }
 }
 
-/// Starts a loop without nodes, and returns its queue.
+/// Starts a node loop that has no nodes yet, and returns its event queue.
 pub fn start_loop(process: &Process, member: &mut Member) -> mpsc::UnboundedSender<News> {
     let records = (
         Arc::clone(&process.logs),

@@ -1,8 +1,9 @@
-//! Chooses a pod range for a new node with containers. The range must be free on the machine's
-//! Engine.
+//! Chooses a pod range for a new node that runs containers. The range must be free on the machine's
+//! Docker Engine.
 //!
-//! The cluster assigns ranges, but two clusters on one Engine would both start with the first. So a
-//! node asks for a range that is free on the Engine and among its cluster's nodes.
+//! The cluster normally assigns ranges, but two clusters on one Docker Engine would both start with
+//! the same one. So a node requests a range that neither Docker nor another node of its cluster is
+//! using.
 
 use std::net::Ipv4Addr;
 
@@ -13,7 +14,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::registration::{is_free, prefix_for};
 
-/// Reserves a range on the Engine for a new node with this many pods.
+/// Reserves a range on Docker Engine for a new node with room for `pods` pods.
 pub(super) async fn reserve(
     view: &View,
     server: &ServerOptions,
@@ -25,8 +26,9 @@ pub(super) async fn reserve(
     coracle_runtime_docker::reserve(docker, ranges).await
 }
 
-/// All ranges of the cluster, from a position that the seed chooses. A stopped cluster holds
-/// nothing on the Engine, and should find its range free when it returns.
+/// Iterates over all of the cluster's ranges, starting at a position derived from `seed`. A stopped
+/// cluster holds no reservation in Docker, so spreading clusters out makes it likely that its range
+/// is still free when it returns.
 fn ranges(
     server: &ServerOptions,
     seed: &str,

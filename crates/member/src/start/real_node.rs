@@ -1,5 +1,5 @@
-//! The start of the node that runs pods: its place in the cluster, its runtimes, and the agent,
-//! which goes on where it was.
+//! Starts the node that runs pods: registers it, creates its runtimes, and resumes the agent from
+//! its checkpoint.
 
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
@@ -41,7 +41,7 @@ const VIRTUAL_CAPACITY: Capacity = Capacity {
     pods: 110,
 };
 
-/// Makes the node that runs pods, and its Node object unless the cluster has it.
+/// Creates the node that runs pods, and its Node object if that does not exist yet.
 pub(super) async fn join(
     process: &Process,
     member: &mut Member,
@@ -55,7 +55,7 @@ pub(super) async fn join(
     config.service_account_tokens = true;
     #[cfg(all(feature = "daemon", target_os = "linux"))]
     if options.host_network && process.privileged.ready().await.is_ok() {
-        // Where the host's network leads there, containers ask the cluster's DNS.
+        // Containers use the cluster's DNS only if the host network can route to it.
         config.cluster_dns = coracle_network::dns::address(&api.replica.local_view())
             .into_iter()
             .collect();
@@ -82,7 +82,7 @@ pub(super) async fn join(
             }
             resources::reserve(options, &mut config)?
         }
-        // Nothing of the machine's shows: runs are alike on any.
+        // Use nothing from the machine, so that runs are identical everywhere.
         ClusterClock::Virtual => {
             config.capacity = options.capacity_or(|| VIRTUAL_CAPACITY);
             config.capacity.memory
@@ -96,6 +96,7 @@ pub(super) async fn join(
             let threshold = config
                 .eviction
                 .of(coracle_node::Signal::Memory, config.capacity.memory);
+            // All members in this process share one memory budget for their guests.
             let new = || Arc::new(NodeMemory::new(memory_max).with_eviction_threshold(threshold));
             let memory = process.images.guest_memory.get_or_init(new);
             (Placement::Threads, Arc::clone(memory))
@@ -126,6 +127,8 @@ pub(super) async fn join(
                 );
             }
         };
+        // A member without a majority must still start its node, so it sends the request in the
+        // background.
         if api.replica.is_current() {
             withdrawal.await;
         } else {
@@ -172,8 +175,8 @@ pub(super) async fn join(
     let runtime = match other {
         Some(other) if functions.is_empty() => other,
         other => {
-            // The folder is WebAssembly's, so that runtime removes the files of a pod that a
-            // restart has made unknown.
+            // Share the WebAssembly runtime's directory, so that it cleans up the files of pods
+            // that are no longer known after a restart.
             let pods_dir = folder.map(|folder| folder.join("wasm").join("pods"));
             let measures_cpu = options.clock == ClusterClock::System;
             start_functions(
@@ -222,7 +225,7 @@ fn name_runtimes(config: &mut NodeConfig, has_functions: bool) -> Result<(), Err
     Ok(())
 }
 
-/// Starts the runtime of the host's functions, which passes all other pods on.
+/// Starts the runtime for the host's functions, which delegates all other pods to another runtime.
 fn start_functions(
     options: FunctionOptions,
     host: &Arc<Host>,
@@ -238,7 +241,7 @@ fn start_functions(
             .because(source)
         },
     )?;
-    // The temporary folder has the pods' Secrets.
+    // The temporary directory holds the pods' Secrets.
     config
         .protected_paths
         .extend(is_temporary.then(|| runtime.pods_dir().to_owned()));
@@ -246,8 +249,8 @@ fn start_functions(
     Ok(runtime)
 }
 
-/// Names the paths that no pod may mount. All members of the process share the data directory, and
-/// `folder` is this member's part.
+/// Lists the paths that no pod may mount. All members in the process share the data directory, and
+/// `folder` is this member's part of it.
 fn protect(process: &Process, folder: Option<&Path>, config: &mut NodeConfig) -> Result<(), Error> {
     let absolute = |path: &Path| {
         let failed = |source| {
@@ -273,7 +276,7 @@ fn protect(process: &Process, folder: Option<&Path>, config: &mut NodeConfig) ->
         .chain(named)
         .map(absolute)
         .collect::<Result<_, _>>()?;
-    // A pod that could write into the cache would run its own machine code.
+    // A pod that could write to the cache could run arbitrary native code.
     #[cfg(feature = "wasm")]
     config.protected_paths.extend(
         process
@@ -313,7 +316,7 @@ impl Making<'_> {
         Ok(wasm)
     }
 
-    /// Starts the runtime for WebAssembly.
+    /// Starts the WebAssembly runtime.
     pub(super) fn wasm(
         &self,
         config: &mut NodeConfig,
@@ -382,7 +385,7 @@ impl Making<'_> {
             .libraries
             .add(&config.name, Arc::clone(&wasm));
         if self.folder.is_none() {
-            // The temporary folder has the pods' Secrets.
+            // The temporary directory holds the pods' Secrets.
             config.protected_paths.push(wasm.state_dir().to_owned());
         }
         Ok(wasm)

@@ -1,4 +1,4 @@
-//! A node of this process makes itself known to its cluster.
+//! Registers a node of this process with its cluster.
 
 use std::net::Ipv4Addr;
 
@@ -11,13 +11,13 @@ use coracle_server::api_server::ApiServer;
 use coracle_store::View;
 use serde_json::json;
 
-/// The prefix of the ranges that the cluster gives to nodes that ask for none.
+/// The prefix length of the range that the cluster assigns to a node that requests none.
 pub(super) const PREFIX: u8 = 24;
 
-/// Makes the Node object unless it is there, and takes over the pod range that it was given.
+/// Creates the Node object if it does not exist, and stores its assigned pod range in `config`.
 ///
-/// A new node asks for `range`, or for a wider range if the default is too small. If another node
-/// has taken it, any range will do.
+/// A new node requests `range`, or a wider range if the default is too small. If another node has
+/// taken that range, it accepts any.
 pub(super) async fn register(
     api: &ApiServer,
     config: &mut NodeConfig,
@@ -46,6 +46,8 @@ pub(super) async fn register(
             asking["spec"] = json!({"podCIDR": format!("{network}/{prefix}")});
             refused = create(asking).await.failure().is_some();
         }
+        // Fall back to a range that the cluster assigns. A 409 means that the Node already exists,
+        // which is fine.
         if refused
             && let Some(status) = create(node.take())
                 .await
@@ -72,10 +74,10 @@ pub(super) async fn register(
     Ok(())
 }
 
-/// A free range whose upper half holds this many WebAssembly pods. `None`: the default range
-/// suffices, or no range is free.
+/// Finds a free range whose upper half holds `pods` WebAssembly pods. Returns `None` if the default
+/// range is large enough or no range is free.
 fn wide_range(view: &View, server: &ServerOptions, pods: u32) -> Option<(Ipv4Addr, u8)> {
-    // Most nodes need no look at the others.
+    // Most nodes fit the default, so avoid listing all Nodes.
     if prefix_for(server.ranges.pod_prefix, pods) == Some(PREFIX) {
         return None;
     }
@@ -86,14 +88,14 @@ fn wide_range(view: &View, server: &ServerOptions, pods: u32) -> Option<(Ipv4Add
     )
 }
 
-/// The ranges of all nodes.
+/// Returns the pod ranges of all nodes.
 fn taken(view: &View) -> Vec<(u32, u8)> {
     view.list(&NODES, None)
         .filter_map(|node| parse(node.value(None)["spec"]["podCIDR"].as_str()?))
         .collect()
 }
 
-/// Says of a range whether no node has any of it.
+/// Returns a predicate that accepts ranges which overlap no node's range.
 #[cfg(feature = "docker")]
 pub(super) fn is_free(view: &View) -> impl Fn(&(Ipv4Addr, u8)) -> bool + use<> {
     let taken = taken(view);
@@ -111,7 +113,8 @@ fn parse(range: &str) -> Option<(u32, u8)> {
     ))
 }
 
-/// The last free range that is large enough. The cluster assigns default ranges from the start.
+/// Finds the last free range that is large enough. Searching from the end keeps it away from
+/// default ranges, which the cluster assigns from the start.
 fn free_range(
     (network, prefix): (u32, u8),
     taken: &[(u32, u8)],
@@ -126,16 +129,16 @@ fn free_range(
         .map(|first| (first.into(), wanted))
 }
 
-/// The prefix of a range with room for `pods` in each half. `None`: the cluster's range is too
-/// small.
+/// Returns the prefix length of a range with room for `pods` in each half, or `None` if the
+/// cluster's range is too small.
 pub(super) fn prefix_for(cluster: u8, pods: u32) -> Option<u8> {
-    // The last address of the upper half is for broadcasts.
+    // The comparison is strict because the last address of the upper half is the broadcast address.
     (cluster..=PREFIX)
         .rev()
         .find(|prefix| (1_u32 << (31 - prefix)) > pods)
 }
 
-/// Whether a range has an address of one of those.
+/// Returns whether a range overlaps any range in `taken`.
 fn overlaps((first, prefix): (u32, u8), taken: &[(u32, u8)]) -> bool {
     let mask = |other: u8| u32::MAX << (32 - prefix.min(other));
     taken

@@ -1,7 +1,8 @@
-//! Shares the machine between the member and its pods, and measures it for the node agent, which
-//! decides about pressure.
+//! Divides the machine's resources between the member and its pods, and measures them so that the
+//! node agent can detect pressure.
 //!
-//! Only a node on the system's clock comes here. Fake nodes and virtual time never see the machine.
+//! Only real nodes on the system clock use this module. Fake nodes and virtual time never depend on
+//! the machine.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -18,27 +19,27 @@ use tokio::sync::mpsc;
 
 use crate::config::ClusterConfig;
 
-/// By default a member reserves a quarter of the memory for itself and the system, and at most this
-/// much.
+/// By default, a member reserves a quarter of the memory for itself and the system, up to this
+/// limit.
 const RESERVED_BYTES_MAX: u64 = 2 << 30;
 /// The shortest and the longest time between measurements.
 const INTERVAL_MIN: Duration = Duration::from_millis(50);
 const INTERVAL_MAX: Duration = Duration::from_secs(2);
-/// The bytes a millisecond that other processes are assumed to take at most. The next measurement
-/// comes before they can take the rest.
+/// The fastest rate at which other processes are assumed to allocate memory, in bytes per
+/// millisecond. The next measurement is scheduled before they could use up what is left.
 const FILL_RATE: u64 = 4 << 20;
 
-/// Sets the node's thresholds and the resources that are not allocatable. Returns the most memory
-/// of all guests in bytes.
+/// Sets the node's eviction thresholds and reserved resources. Returns the memory limit for all
+/// guests combined, in bytes.
 ///
 /// # Errors
 ///
-/// When the options leave the pods no memory.
+/// Fails if the options leave no memory for pods.
 pub(super) fn reserve(options: &ClusterConfig, config: &mut NodeConfig) -> Result<u64, Error> {
     config.eviction = options.eviction.clone();
     let capacity = config.capacity.memory;
     let threshold = config.eviction.of(Signal::Memory, capacity);
-    // An embedder that states a capacity gives all of it to the pods.
+    // If the embedder sets a capacity explicitly, all of it goes to the pods.
     let by_default = || {
         options
             .capacity
@@ -63,7 +64,8 @@ pub(super) fn reserve(options: &ClusterConfig, config: &mut NodeConfig) -> Resul
             config.eviction.of(Signal::NodeDisk, *disk),
         );
     }
-    // Between these two marks the agent evicts, before the runtime has to kill.
+    // The limit is above the allocatable memory, so the agent can evict pods before the runtime has
+    // to kill them.
     Ok(config.allocatable("memory").saturating_add(threshold))
 }
 
@@ -77,7 +79,7 @@ pub(super) struct Meter {
     pub(super) images: Arc<Images>,
     pub(super) shutdown: tokio_util::sync::CancellationToken,
     pub(super) node: String,
-    /// A folder on the file system of the node's state.
+    /// A directory on the file system that holds the node's state.
     pub(super) folder: PathBuf,
     #[cfg(feature = "wasm")]
     pub(super) guests: Arc<NodeMemory>,
@@ -89,7 +91,7 @@ impl Meter {
         let measure = async {
             let mut resolver = None;
             loop {
-                // A laptop gets other name servers and domains in each network.
+                // A laptop gets different name servers and search domains on each network.
                 let newest = super::machine::machine_resolver();
                 if resolver.replace(newest.clone()).as_ref() != Some(&newest) {
                     let _ = news.send(News::agent(
@@ -108,7 +110,7 @@ impl Meter {
         self.shutdown.run_until_cancelled(measure).await;
     }
 
-    /// The supplies, and the time until the next measurement.
+    /// Returns the available resources, and the time until the next measurement.
     fn measure(&self) -> (Supplies, Duration) {
         let mut supplies = Supplies::new();
         let mut interval = INTERVAL_MAX;
@@ -152,7 +154,8 @@ impl Meter {
             (Signal::Inodes, inodes),
             (Signal::Pids, machine::process_ids()),
         ];
-        // A file system without a fixed number of inodes reports none.
+        // A file system without a fixed number of inodes reports a capacity of zero, so those are
+        // filtered out below.
         let known = others
             .into_iter()
             .filter_map(|(signal, supply)| Some((signal, supply?)));
@@ -178,7 +181,7 @@ impl Meter {
     }
 }
 
-/// The bytes and the inodes of a folder's file system.
+/// Returns the bytes and inodes of the file system that holds a directory.
 fn file_system(folder: &Path) -> Option<(Amount, Amount)> {
     disk::space(folder)
         .ok()

@@ -55,7 +55,7 @@ impl Connection {
         &self.stream
     }
 
-    /// The same connection, registered with the async runtime that this is called in.
+    /// Re-registers the socket with the current tokio runtime.
     pub(crate) fn moved_here(self) -> io::Result<Self> {
         Ok(Self {
             stream: TcpStream::from_std(self.stream.into_std()?)?,

@@ -1,5 +1,5 @@
-//! The open connections of one listener by their client's address, and the choice of the one that
-//! gives way to a new client.
+//! Tracks a listener's open connections by client address, and chooses which one to evict for a new
+//! client.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -11,8 +11,8 @@ use tokio::time::Instant;
 
 use super::connection::LastSent;
 
-/// A connection counts as stalled when the server has sent it nothing for this long. That matters
-/// only while a client lacks a place.
+/// A connection is stalled when the server has sent it nothing for this long. Stalled connections
+/// are closed only when another client needs a slot.
 const STALLED_AFTER: Duration = Duration::from_secs(5);
 
 /// Identifies one connection of a listener.
@@ -51,17 +51,17 @@ impl Places {
         self.by_address.get(&address).map_or(0, BTreeMap::len)
     }
 
-    /// Whether a client can have a free place. The share of one address also leaves room at a pod
-    /// behind the listener.
+    /// Whether a slot is free for this client. The per-address limit also leaves capacity for other
+    /// clients at a pod behind the listener.
     pub(super) fn has_room(&self, address: IpAddr) -> bool {
         let share = self.total_max - self.total_max / 4;
         self.total < self.total_max && self.count_of(address) < share
     }
 
-    /// Whether a client can have a place, for which this may close another connection.
+    /// Tries to find a slot for a client, evicting another connection if necessary.
     ///
-    /// The candidate is the longest silent connection of the address that has the most. It gives
-    /// way if it is stalled, or if its address then still has as many connections as the client's.
+    /// The candidate is the longest-idle connection of the busiest address. It is evicted if it is
+    /// stalled, or if its address would still have as many connections as the client's.
     pub(super) fn make_room(&mut self, address: IpAddr, now: Instant) -> bool {
         if self.has_room(address) {
             return true;
@@ -94,7 +94,7 @@ impl Places {
         true
     }
 
-    /// Gives a place to the task that `spawn` starts.
+    /// Assigns a slot to the task that `spawn` starts.
     pub(super) fn insert(
         &mut self,
         address: IpAddr,
@@ -111,7 +111,7 @@ impl Places {
         self.total += 1;
     }
 
-    /// Frees a place, unless its connection has lost it already.
+    /// Frees a slot. Does nothing if the connection was already evicted.
     pub(super) fn remove(&mut self, id: PlaceId) {
         let Some(places) = self.by_address.get_mut(&id.address) else {
             return;

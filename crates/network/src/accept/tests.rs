@@ -1,4 +1,4 @@
-//! Clients from several addresses at a listener of eight connections, which echoes bytes.
+//! Tests clients from several addresses against an echo server with eight slots.
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpSocket;

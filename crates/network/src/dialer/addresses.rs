@@ -1,5 +1,5 @@
-//! Services and nodes by their addresses. A connection asks here, and pays only for the changes
-//! since the last one.
+//! Indexes Services and nodes by address. The indexes update lazily, so a lookup pays only for the
+//! changes since the previous one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -40,7 +40,7 @@ impl Addresses {
             .collect()
     }
 
-    /// Whether an address is the host's own among the containers of some node.
+    /// Whether an address is the gateway of some node's pod network.
     #[cfg(target_os = "linux")]
     pub(crate) fn is_gateway(&self, view: &View, address: IpAddr) -> bool {
         const FIELDS: Fields = Fields::Only(&[("spec", Fields::All)]);
@@ -57,13 +57,13 @@ impl Addresses {
         index.owners.contains_key(&address)
     }
 
-    /// Whether an address is a node's own.
+    /// Whether an address belongs to a node.
     pub(crate) fn is_node(&self, view: &View, address: IpAddr) -> bool {
         self.is_node_where(view, address, |_| true)
     }
 
-    /// Whether an address is that of the node `own`, or of a full member's node. A worker may
-    /// report any address.
+    /// Whether an address belongs to the node `own` or to a full member's node. Workers are not
+    /// trusted, because they can report any address.
     pub(crate) fn is_trusted_node(&self, view: &View, address: IpAddr, own: &str) -> bool {
         let is_worker = |node: &ObjectKey| {
             // The index may be newer than the view.
@@ -109,7 +109,8 @@ struct Index {
 }
 
 impl Index {
-    /// Catches up with a view. The holder of an older view gets the newer answer.
+    /// Catches up with a view. The index never goes back, so a caller with an older view gets newer
+    /// results.
     fn follow(
         &mut self,
         view: &View,
@@ -136,6 +137,7 @@ impl Index {
                 }
             }
         } else {
+            // This is the first use, or the change history is no longer available.
             *self = Self::default();
             for object in view.list(resource, None) {
                 self.insert(object.key(), addresses_of(object));

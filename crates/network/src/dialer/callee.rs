@@ -1,5 +1,5 @@
-//! The pods that a call of a component's export goes to. A call follows the rules of a connection,
-//! but needs no port.
+//! Selects the pods for a call to a component's export. A call is routed like a connection, but
+//! needs no port.
 
 use coracle_api::resources::SERVICES;
 use coracle_api::{ObjectKey, Uid};
@@ -19,14 +19,13 @@ pub struct Callee(ServicePort);
 pub struct CalleePod {
     /// The name of the pod's node.
     pub node: String,
-    /// The pod.
     pub pod: Uid,
-    /// Whether the pod takes the call while it is being deleted.
+    /// Whether the pod accepts the call while it is being deleted.
     pub while_ending: WhileEnding,
 }
 
-/// The pods of one call, in the order in which it tries them. A Service counts the call as an open
-/// connection meanwhile.
+/// The pods that a call tries, in order. While this exists, the Service counts the call as an open
+/// connection.
 #[derive(Debug)]
 pub struct Callees<'a> {
     attempts: Attempts<'a>,
@@ -35,7 +34,7 @@ pub struct Callees<'a> {
 }
 
 impl Callee {
-    /// The target as the member of this node calls it, so `internalTrafficPolicy` and
+    /// Creates a callee as seen from `node`, so that `internalTrafficPolicy` and
     /// `trafficDistribution` apply.
     pub fn new(target: ObjectKey, node: &str) -> Self {
         Self(ServicePort {
@@ -56,11 +55,12 @@ impl Callee {
 }
 
 impl Callees<'_> {
-    /// The next pod. It starts a Deployment that has scaled to zero, and waits for its first pod.
+    /// Returns the next pod. If the Deployment has scaled to zero, scales it up and waits for its
+    /// first pod.
     ///
     /// # Errors
     ///
-    /// When there is no ready pod, or the last refusal when no further pod appears.
+    /// Fails if there is no ready pod. Returns the last rejection if no further pod appears.
     pub async fn next(&mut self) -> Result<CalleePod, OpenError> {
         loop {
             let endpoint = self.tried.insert(self.attempts.next().await?);
@@ -80,12 +80,12 @@ impl Callees<'_> {
         }
     }
 
-    /// The last pod has not begun the call, for this reason.
+    /// Records why the last pod did not start the call.
     pub fn refused(&mut self, why: String) {
         self.attempts.last = OpenError::other(why);
     }
 
-    /// The last pod has taken the call. A Service with session affinity then keeps to that pod.
+    /// Records that the last pod accepted the call, so that session affinity sticks to that pod.
     pub fn taken(&self) {
         if let Some(endpoint) = &self.tried {
             self.attempts.connected(endpoint);

@@ -1,5 +1,5 @@
-//! Ways for datagrams: framed in a stream of bytes, each with its length in two bytes before it, so
-//! that they go wherever streams go.
+//! Carries datagrams over byte streams, so that UDP can use the same routes as TCP. Each datagram
+//! has a two-byte length prefix.
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -20,11 +20,11 @@ use crate::{DataPlane, dns};
 
 /// The largest datagram.
 pub(crate) const DATAGRAM_MAX: usize = 65_535;
-/// How many bytes of datagrams wait in each direction: a few of the largest.
+/// The buffer size in each direction, which holds a few of the largest datagrams.
 const BUFFER_BYTES: usize = 4 * DATAGRAM_MAX;
 
-/// Opens a datagram channel to a destination, for a client at `source`. Also gives the endpoint of
-/// the service that was chosen: the flow ends when the service has the endpoint no more.
+/// Opens a datagram channel for a client at `source`. Also returns the chosen endpoint, because the
+/// flow must close when the Service loses that endpoint.
 pub(crate) async fn dial_datagrams(
     plane: &Arc<DataPlane>,
     meant: &Meant,
@@ -44,7 +44,7 @@ async fn dial_endpoint(
     to: &ServicePort,
     source: Option<SocketAddr>,
 ) -> Result<(ByteStream, Option<Endpoint>), OpenError> {
-    // Over a stream questions and answers are framed as datagrams are.
+    // DNS over TCP uses the same length prefix as these datagrams.
     if to.service == dns::service() && to.port == dns::PORT {
         return Ok((dns::connect(plane), None));
     }
@@ -82,7 +82,7 @@ async fn dial_endpoint(
     Err(last)
 }
 
-/// Whether an endpoint still takes datagrams of a service.
+/// Whether an endpoint still receives a Service's datagrams.
 pub(crate) fn still_takes(plane: &DataPlane, meant: &Meant, endpoint: Option<&Endpoint>) -> bool {
     let (Meant::Service(to), Some(endpoint)) = (meant, endpoint) else {
         return true;
@@ -92,7 +92,7 @@ pub(crate) fn still_takes(plane: &DataPlane, meant: &Meant, endpoint: Option<&En
         .is_ok_and(|candidates| candidates.endpoints.iter().any(is_same))
 }
 
-/// A way to an address by a socket of this machine.
+/// Opens a datagram channel to an address through a UDP socket of the host.
 pub(crate) async fn by_socket(address: SocketAddr) -> io::Result<ByteStream> {
     let any: SocketAddr = match address {
         SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
@@ -112,7 +112,7 @@ async fn carry(socket: &UdpSocket, stream: DuplexStream) -> io::Result<()> {
     let (mut from, mut to) = tokio::io::split(stream);
     let sending = async {
         loop {
-            // A refused datagram is lost.
+            // UDP is unreliable, so a failed send only drops the datagram.
             let _ = socket.send(&read_datagram(&mut from).await?).await;
         }
     };
@@ -130,7 +130,7 @@ async fn carry(socket: &UdpSocket, stream: DuplexStream) -> io::Result<()> {
     }
 }
 
-/// A datagram in a stream.
+/// Reads one length-prefixed datagram.
 pub(crate) async fn read_datagram(
     stream: &mut (impl tokio::io::AsyncRead + Unpin),
 ) -> io::Result<bytes::Bytes> {
@@ -140,7 +140,7 @@ pub(crate) async fn read_datagram(
     Ok(datagram.into())
 }
 
-/// Writes one as it is read.
+/// Writes one length-prefixed datagram.
 pub(crate) async fn write_datagram(
     stream: &mut (impl tokio::io::AsyncWrite + Unpin),
     datagram: &[u8],

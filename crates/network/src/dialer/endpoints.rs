@@ -1,5 +1,5 @@
-//! Where a service leads: its EndpointSlices in a view, and the order in which its endpoints are
-//! tried.
+//! Reads a Service's endpoints from its EndpointSlices, and selects those that a connection may
+//! use.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -17,10 +17,9 @@ use crate::DataPlane;
 use crate::dns::names::dash;
 use crate::reserved::ReservedPorts;
 
-/// How long a client stays with a pod where its service does not say: three hours, Kubernetes'
-/// default.
+/// The session affinity timeout of a Service that sets none: three hours, as in Kubernetes.
 const AFFINITY_SECONDS: u64 = 10_800;
-/// The port of a call of a component's export, which needs no port.
+/// A placeholder port for calls to a component's export, which need no port.
 pub(super) const ANY_PORT: u16 = 0;
 const SERVICE_NAME_INDEX: &str = "metadata.labels.kubernetes.io/service-name";
 
@@ -29,25 +28,24 @@ const SERVICE_NAME_INDEX: &str = "metadata.labels.kubernetes.io/service-name";
 pub(crate) struct Endpoint {
     pub(crate) address: IpAddr,
     pub(crate) port: u16,
-    /// The pod behind it and its node: its address may be another pod's tomorrow, and with the
-    /// host's network it is not its own.
+    /// The node and UID of the backing pod. The address alone is not enough: it may be reassigned,
+    /// and a host-network pod shares its node's.
     pub(crate) pod: Option<(String, Uid)>,
     /// Whether to connect to a terminating pod, because no other endpoint exists.
     pub(crate) while_ending: WhileEnding,
 }
 
 impl Endpoint {
-    /// Whether another one is the same place.
+    /// Whether both endpoints have the same address, port and pod.
     pub(super) fn is_at(&self, other: &Self) -> bool {
         (&self.address, self.port, &self.pod) == (&other.address, other.port, &other.pod)
     }
 
-    /// Its address and port.
     pub(super) fn place(&self) -> SocketAddr {
         SocketAddr::new(self.address, self.port)
     }
 
-    /// Its port in the pod that is behind it.
+    /// Returns this endpoint as a port of its backing pod.
     pub(super) fn in_pod(&self, node: &str, pod: &Uid, protocol: Protocol) -> PodPort {
         let node = node.to_owned();
         let pod = pod.clone();
@@ -63,11 +61,11 @@ impl Endpoint {
     }
 }
 
-/// Where a connection to a service may go.
+/// The endpoints that a connection to a Service may use.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Candidates {
     pub(super) endpoints: Vec<Endpoint>,
-    /// For how long a client stays with its endpoint after its last connection, where it does.
+    /// The session affinity timeout, if any, counted from the client's last connection.
     pub(super) affinity: Option<Duration>,
 }
 
@@ -83,7 +81,7 @@ pub(super) enum Unroutable {
     /// No endpoint is ready.
     #[error("no endpoints available for service {0:?}")]
     Endpoints(String),
-    /// No endpoint is ready on the node, and the service's policy is to go nowhere else.
+    /// The traffic policy is `Local`, and no endpoint on this node is ready.
     #[error("no endpoints of service {0:?} on this node, and its traffic policy is Local")]
     LocalEndpoints(String),
     /// The target of a call is a pod without a node, or a workload without a ready pod.
@@ -91,7 +89,7 @@ pub(super) enum Unroutable {
     Pods(String, String),
 }
 
-/// The fields to read of a Service.
+/// The fields of a Service that routing needs.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct Service {
@@ -152,7 +150,7 @@ struct LoadBalancerIngress {
 }
 
 impl Service {
-    /// Whether a load balancer has an address for it.
+    /// Whether the Service has a load balancer address.
     pub(crate) fn is_balanced(&self) -> bool {
         self.status
             .load_balancer
@@ -161,8 +159,7 @@ impl Service {
             .is_some_and(|ingress| !ingress.is_empty())
     }
 
-    /// The addresses from outside that lead to it: its external ones, and those of its load
-    /// balancer.
+    /// Returns the Service's external IPs and load balancer addresses.
     pub(crate) fn outer_addresses(&self) -> impl Iterator<Item = IpAddr> {
         let balanced = self
             .status
@@ -179,7 +176,7 @@ impl Service {
             .chain(balanced)
     }
 
-    /// Its own address; a headless service has none.
+    /// Returns the cluster IP. A headless Service has none.
     pub(crate) fn address(&self) -> Option<IpAddr> {
         self.spec.cluster_ip.as_deref()?.parse().ok()
     }
@@ -197,7 +194,8 @@ impl Service {
         stays.then(|| Duration::from_secs(seconds().unwrap_or(AFFINITY_SECONDS)))
     }
 
-    /// The node that a connection must not leave, by the policy for the way it came.
+    /// Returns the node that a connection must stay on, if the applicable traffic policy is
+    /// `Local`.
     fn confined_to<'a>(&self, via: &'a Via) -> Option<&'a str> {
         let (policy, node) = match via {
             Via::Inside(node) => (&self.spec.internal_traffic_policy, node),
@@ -252,7 +250,7 @@ struct SliceEndpoint {
     target_ref: Option<TargetRef>,
 }
 
-/// The clients that an endpoint is meant for first.
+/// Topology hints: the zones and nodes whose clients should prefer an endpoint.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 struct Hints {
@@ -282,13 +280,14 @@ struct TargetRef {
 }
 
 impl SliceEndpoint {
-    /// Whether new connections go there; an absent condition means ready. A service that publishes
-    /// pods before they are ready says that all are.
+    /// Whether the endpoint accepts new connections. An absent condition means ready. With
+    /// `publishNotReadyAddresses`, every endpoint is reported as ready.
     fn is_ready(&self) -> bool {
         self.conditions.ready.unwrap_or(true)
     }
 
-    /// Whether it ends and serves still: new connections go there where no endpoint is ready.
+    /// Whether the endpoint is terminating but still serving, which makes it a fallback when none
+    /// is ready.
     fn drains(&self) -> bool {
         self.conditions.terminating.unwrap_or(false)
             && self.conditions.serving.unwrap_or_else(|| self.is_ready())
@@ -296,7 +295,7 @@ impl SliceEndpoint {
 
     fn at(&self, port: u16) -> Option<Endpoint> {
         let address: IpAddr = self.addresses.first()?.parse().ok()?;
-        // A mapped address may be the machine's own loopback. The Dialer does not rely on
+        // An IPv4-mapped address may hide the host's loopback. The Dialer does not rely on
         // validation to keep it out.
         if address != address.to_canonical() && coracle_outbound::is_restricted(address) {
             return None;
@@ -307,7 +306,7 @@ impl SliceEndpoint {
             .filter(|target| target.kind == "Pod" && !target.uid.is_empty());
         let pod = target
             .and_then(|target| Some((self.node_name.clone()?, Uid::from(target.uid.as_str()))));
-        // A service may publish pods as ready however they are.
+        // Check `terminating` and not `ready`, because a Service may publish all its pods as ready.
         let is_said_to_end = self.conditions.terminating.unwrap_or(false);
         let while_ending = if is_said_to_end {
             WhileEnding::Connect
@@ -327,7 +326,7 @@ pub(crate) fn service(view: &View, key: &ObjectKey) -> Option<Arc<Service>> {
     view.typed(key)
 }
 
-/// The service that has an address.
+/// Returns the Service with this cluster IP.
 pub(crate) fn service_at(view: &View, address: IpAddr) -> Option<ObjectKey> {
     let text = address.to_string();
     let mut services = view
@@ -341,7 +340,7 @@ pub(crate) fn service_at(view: &View, address: IpAddr) -> Option<ObjectKey> {
     services.next().map(|service| service.key().clone())
 }
 
-/// The service that an address from outside leads to at a port.
+/// Returns the Service that exposes this port on an external address.
 pub(super) fn service_outside(
     plane: &DataPlane,
     view: &View,
@@ -355,16 +354,17 @@ pub(super) fn service_outside(
     };
     let mut services = plane.addresses.services(view, address).into_iter();
     let found = services.find(|key| service(view, key).is_some_and(|service| leads(&service)));
+    // A Service must not capture traffic for a reserved port.
     found
         .filter(|_| !ReservedPorts::of(plane).covers(plane, view, (address, port).into(), protocol))
 }
 
-/// The address of a service; a headless one has none.
+/// Returns a Service's cluster IP. A headless Service has none.
 pub(super) fn cluster_ip(view: &View, key: &ObjectKey) -> Option<IpAddr> {
     view.object(key)?.attribute("spec.clusterIP").parse().ok()
 }
 
-/// The name outside that a service stands for.
+/// Returns the target of an `ExternalName` Service.
 pub(crate) fn external_name(view: &View, key: &ObjectKey) -> Option<String> {
     let service = service(view, key)?;
     if service.spec.kind == "ExternalName" {
@@ -374,8 +374,7 @@ pub(crate) fn external_name(view: &View, key: &ObjectKey) -> Option<String> {
     }
 }
 
-/// The number of a service's TCP port that is given by number or name (`None`: the one without a
-/// name).
+/// Looks up a Service's TCP port by number or name. `None` selects the unnamed port.
 pub(crate) fn service_port(view: &View, key: &ObjectKey, wanted: Option<&str>) -> Option<u16> {
     let service = service(view, key)?;
     let mut ports = service
@@ -397,7 +396,7 @@ pub(crate) fn service_port(view: &View, key: &ObjectKey, wanted: Option<&str>) -
         .port
 }
 
-/// The endpoints that a connection may be tried at.
+/// Returns the endpoints that a connection may try.
 pub(super) fn candidates(view: &View, to: &ServicePort) -> Result<Candidates, Unroutable> {
     if to.service.resource != SERVICES {
         return of_workload(view, &to.service);
@@ -431,6 +430,7 @@ pub(super) fn candidates(view: &View, to: &ServicePort) -> Result<Candidates, Un
         };
         return Err(why(name()));
     }
+    // A `Local` traffic policy takes precedence over topology hints.
     if let (None, Via::Inside(node) | Via::Outside(node)) = (confined, &to.via) {
         prefer_near(view, node, &mut usable);
     }
@@ -441,7 +441,8 @@ pub(super) fn candidates(view: &View, to: &ServicePort) -> Result<Candidates, Un
     })
 }
 
-/// The last change that may have given a Service or a workload other [`candidates`].
+/// Returns the revision of the last change that may affect the [`candidates`] of a Service or
+/// workload.
 pub(super) fn last_change(view: &View, key: &ObjectKey) -> Revision {
     view.last_change(&if key.resource == SERVICES {
         ENDPOINT_SLICES
@@ -450,7 +451,7 @@ pub(super) fn last_change(view: &View, key: &ObjectKey) -> Revision {
     })
 }
 
-/// Whether a pod is ready. The view keeps this for each state of the pod.
+/// Whether a pod is ready. The view caches this for each version of the pod.
 #[derive(Debug, Deserialize)]
 #[serde(from = "serde_json::Value")]
 struct IsReady(bool);
@@ -461,7 +462,8 @@ impl From<serde_json::Value> for IsReady {
     }
 }
 
-/// A pod in any state, or the ready pods that a workload owns directly or through ReplicaSets.
+/// Returns the endpoints of a call target: a pod in any state, or the ready pods that a workload
+/// owns directly or through ReplicaSets.
 fn of_workload(view: &View, key: &ObjectKey) -> Result<Candidates, Unroutable> {
     let owned = |owner: &Arc<Object>| -> Vec<&Arc<Object>> {
         let all = owner
@@ -516,6 +518,7 @@ fn of_workload(view: &View, key: &ObjectKey) -> Result<Candidates, Unroutable> {
 /// How many ready endpoints a service has on a node.
 pub(crate) fn ready_on(view: &View, key: &ObjectKey, node: &str) -> usize {
     let found = found(view, key, |_| Some(0)).into_iter();
+    // Count addresses, because an endpoint may appear in more than one slice.
     let here: std::collections::BTreeSet<IpAddr> = found
         .filter(|found| found.said.is_ready() && found.node() == Some(node))
         .map(|found| found.endpoint.address)
@@ -531,7 +534,8 @@ pub(super) fn addresses(view: &View, key: &ObjectKey) -> Vec<IpAddr> {
     ready.map(|found| found.endpoint.address).collect()
 }
 
-/// The ready endpoints of a headless service that have a hostname, or a dashed address without one.
+/// Returns the ready endpoints of a headless Service that match a DNS label. An endpoint's label is
+/// its hostname, or else its dashed address.
 pub(super) fn of_label(view: &View, key: &ObjectKey, label: &str, port: u16) -> Vec<Endpoint> {
     if service(view, key).is_none_or(|service| service.address().is_some()) {
         return Vec::new();
@@ -551,7 +555,7 @@ pub(super) fn of_label(view: &View, key: &ObjectKey, label: &str, port: u16) -> 
         .collect()
 }
 
-/// A ready endpoint, as the cluster's DNS tells of it.
+/// A ready endpoint, as published in the cluster's DNS.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Published {
     pub(crate) address: IpAddr,
@@ -604,7 +608,7 @@ struct Found {
     said: EndpointAt,
 }
 
-/// The place of an endpoint in its slice.
+/// A reference to an endpoint within its slice.
 struct EndpointAt {
     slice: Arc<Slice>,
     index: usize,
@@ -661,8 +665,8 @@ fn usable(found: Vec<Found>, fits: impl Fn(&Found) -> bool) -> Vec<Found> {
         .collect()
 }
 
-/// Keeps those that are meant for the node, or else for its zone, where every endpoint has such a
-/// hint.
+/// Keeps the endpoints that are hinted for this node, or else for its zone. Hints apply only if
+/// every endpoint has one.
 fn prefer_near(view: &View, node: &str, usable: &mut Vec<Found>) {
     let all = |hinted: fn(&Hints) -> Option<&Vec<Named>>| {
         usable.iter().all(|found| {
@@ -692,8 +696,8 @@ fn prefer_near(view: &View, node: &str, usable: &mut Vec<Found>) {
     }
 }
 
-/// The slices of a service: those that it owns, and where its endpoints are a user's to keep, those
-/// that say its name.
+/// Returns a Service's EndpointSlices. With a selector, only slices that the Service owns count.
+/// Without one, users manage the slices, and the Service name label is enough.
 fn slices<'a>(
     view: &'a View,
     key: &'a ObjectKey,

@@ -27,12 +27,13 @@ pub(super) fn plain(address: IpAddr) -> IpAddr {
     }
 }
 
-/// Opens a stream for the datagrams that a guest sends from a port of its pod. Each datagram has
-/// its length in two bytes before it.
+/// Opens a stream for the datagrams that a guest sends from a port of its pod. Each datagram has a
+/// two-byte length prefix.
 ///
 /// # Errors
 ///
-/// When a policy forbids it, or nothing takes datagrams there.
+/// Fails if a network policy denies the traffic, or if nothing receives datagrams at the
+/// destination.
 pub fn datagrams_from_pod<'a>(
     plane: &'a Arc<DataPlane>,
     from: &'a Uid,

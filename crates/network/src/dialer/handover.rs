@@ -1,9 +1,9 @@
-//! A connection to a service that outlives its endpoint: when a pod ends, its connections that wait
-//! for nothing go to another.
+//! A Service connection that survives its endpoint. When a pod terminates, its idle connections
+//! move to another pod.
 //!
-//! An ending endpoint reports [`Drained`] if it has not begun the bytes sent since its last
-//! response. These bytes are kept here, so another endpoint gets them. Nothing is ever sent twice
-//! to endpoints that may have acted on it.
+//! A terminating endpoint reports [`Drained`] if it has not started on the bytes sent since its
+//! last response. This module buffers those bytes and replays them to the next endpoint. Bytes that
+//! an endpoint may have acted on are never sent again.
 
 use std::io;
 use std::pin::Pin;
@@ -12,33 +12,31 @@ use std::task::{Context, Poll, Waker, ready};
 use coracle_runtime::{ByteStream, Connecting, Drained};
 use futures_io::{AsyncRead, AsyncWrite};
 
-/// How many bytes without an answer are kept: more than an endpoint takes in before it begins with
-/// a request.
+/// The size limit of the replay buffer. It exceeds what an endpoint reads before it starts on a
+/// request.
 const KEPT_MAX: usize = 256 << 10;
-/// How many endpoints may pass a connection on before one answers.
+/// The maximum number of consecutive handovers without a response.
 const HANDOVERS_MAX: u32 = 16;
 
 /// Opens the next connection.
 pub(super) type Redial = Box<dyn Fn() -> Connecting + Send>;
 
-/// The connection.
 pub(super) struct ServiceStream {
     stream: ByteStream,
     step: Step,
     redial: Redial,
-    /// The bytes sent since the last received byte; `None` if they exceeded the bound.
+    /// The bytes sent since the last received byte, or `None` if they exceeded the limit.
     kept: Option<Vec<u8>>,
     /// Whether nothing more will be sent.
     closed: bool,
     handovers: u32,
-    /// Readers and writers that wait for the connection to be whole again.
+    /// The readers and writers that are waiting for a handover to finish.
     waiting: Vec<Waker>,
 }
 
 enum Step {
     Connected,
-    /// The endpoint is gone and nothing is unanswered: the next is dialed when there is something
-    /// to send.
+    /// The endpoint is gone and no request is pending. The next write dials a new endpoint.
     Parked,
     Dialing(Connecting),
     /// Sends the kept bytes again, from this offset.
@@ -61,7 +59,7 @@ impl ServiceStream {
         }
     }
 
-    /// Takes in why the endpoint failed; `Err` when it is final.
+    /// Starts a handover after an endpoint failed. Returns the error if a handover is not possible.
     fn pass_on(&mut self, error: io::Error) -> io::Result<()> {
         match &self.kept {
             Some(kept) if Drained::is_cause_of(&error) && self.handovers < HANDOVERS_MAX => {
@@ -83,8 +81,8 @@ impl ServiceStream {
         }
     }
 
-    /// Goes on until there is an endpoint that has all that was sent, or nothing to do without the
-    /// writer.
+    /// Drives a handover until the new endpoint has received all buffered bytes, or the connection
+    /// is parked.
     fn poll_whole(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         loop {
             match &mut self.step {
@@ -105,6 +103,7 @@ impl ServiceStream {
                 Step::Resending(sent) => {
                     let rest = &self.kept.as_deref().unwrap_or_default()[*sent..];
                     let result = if rest.is_empty() {
+                        // Replay the client's half-close too.
                         let closed = if self.closed {
                             self.stream.as_mut().poll_close(cx)
                         } else {
@@ -153,6 +152,8 @@ impl AsyncRead for ServiceStream {
             match ready!(self.stream.as_mut().poll_read(cx, buffer)) {
                 Ok(count) => {
                     if count > 0 {
+                        // The endpoint has acted on the bytes sent so far, so they must never be
+                        // replayed.
                         self.handovers = 0;
                         self.kept.get_or_insert_default().clear();
                     }
@@ -183,6 +184,8 @@ impl AsyncWrite for ServiceStream {
                     match &mut self.kept {
                         Some(kept) if kept.len() + count <= KEPT_MAX => {
                             kept.extend_from_slice(&bytes[..count]);
+                            // Replaying only part of a request would corrupt it, so give up on the
+                            // whole buffer.
                         }
                         kept => *kept = None,
                     }
@@ -205,6 +208,7 @@ impl AsyncWrite for ServiceStream {
         ready!(self.poll_whole(cx))?;
         self.closed = true;
         if matches!(self.step, Step::Parked) {
+            // Wake a parked reader so that it sees the end of the stream.
             self.waiting.drain(..).for_each(Waker::wake);
             return Poll::Ready(Ok(()));
         }

@@ -1,5 +1,5 @@
-//! A client and a service joined: by a runtime that serves the client itself, or by copying between
-//! the client and a stream.
+//! Connects a client to a Service, either by handing it to a runtime that serves it directly or by
+//! copying bytes.
 
 use std::io;
 use std::pin::Pin;
@@ -20,8 +20,8 @@ use crate::carry::both_ways;
 /// The read size for a client that waits for its next endpoint.
 const READ: usize = 8 << 10;
 
-/// Joins a client with a port of a service until both have ended; each way ends by itself. When the
-/// endpoint ends before it begins the request, another takes over.
+/// Connects a client to a Service port until both directions have closed. If the endpoint
+/// terminates before it starts on the request, another endpoint takes over.
 pub(crate) async fn join_service(
     plane: &Arc<DataPlane>,
     to: ServicePort,
@@ -52,8 +52,8 @@ pub(crate) async fn join_service(
     }
 }
 
-/// Has the runtime of an endpoint take the client, if it is of this process and serves such clients
-/// itself.
+/// Hands the client to the endpoint's runtime, if that runtime is local and can serve the client
+/// directly.
 fn serve(
     plane: &DataPlane,
     to: &ServicePort,
@@ -74,7 +74,8 @@ fn serve(
     }
 }
 
-/// The client once it has something to say: until then it needs no endpoint. `None`: it has gone.
+/// Waits until the client has sent something, since an idle client needs no endpoint. Returns
+/// `None` if the client disconnects.
 async fn resume(unserved: Unserved) -> Option<ByteStream> {
     let Unserved {
         mut client,
@@ -96,7 +97,7 @@ async fn resume(unserved: Unserved) -> Option<ByteStream> {
     })
 }
 
-/// A client of which something was read before.
+/// A client stream that first replays the bytes already read from it.
 struct Resumed {
     sent: Vec<u8>,
     taken: usize,

@@ -13,26 +13,24 @@ use serde_json::Value;
 use super::endpoints;
 use crate::dns::names::{CLUSTER_DOMAIN, Subject, subject};
 
-/// How many external names may lead to one another.
+/// The maximum length of a chain of `ExternalName` Services.
 const ALIASES_MAX: usize = 8;
 
 /// The target of a name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Name {
-    /// An address.
     Address(IpAddr),
-    /// A service.
     Service(ObjectKey),
     /// An endpoint of a headless service, by its hostname or its dashed address.
     Endpoint(ObjectKey, String),
-    /// A name that the cluster leaves to the world.
+    /// A name outside the cluster's domain.
     Outside(String),
     /// A name of the cluster's domain that does not exist.
     Unknown,
 }
 
-/// The address that a pod's `hostAliases` give a name, or its own where the name is its hostname,
-/// alone or below its subdomain.
+/// Looks up a name as the pod's hosts file would: in `hostAliases`, then as the pod's own hostname,
+/// with or without its subdomain.
 pub(super) fn in_hosts(view: &View, pod: &Uid, name: &str) -> Option<IpAddr> {
     let pod = view.by_uid(pod).filter(|pod| pod.key().resource == PODS)?;
     hosts(&*view.decode::<Value>(pod)?, name)
@@ -86,6 +84,7 @@ pub(super) fn look_up(view: &View, namespace: &str, name: &str) -> Name {
     if name == "localhost" {
         return Name::Address(IpAddr::V4(std::net::Ipv4Addr::LOCALHOST));
     }
+    // A trailing dot makes the name absolute, which skips the search list.
     let Some(absolute) = name.strip_suffix('.') else {
         let searched = [
             format!("{name}.{namespace}.svc.{CLUSTER_DOMAIN}"),
@@ -109,7 +108,7 @@ fn absolute_name(view: &View, name: &str, aliases: usize) -> Name {
     }
 }
 
-/// A whole name of the cluster's domain, if it exists.
+/// Resolves a fully qualified name in the cluster's domain.
 fn in_cluster(view: &View, name: &str, aliases: usize) -> Option<Name> {
     match subject(name)? {
         Subject::Service(key) => {

@@ -14,7 +14,7 @@ use super::names::Name;
 use super::{End, Meant, Protocol, ServicePort, dial_meant, endpoints, meaning, permit, pod_with};
 use crate::DataPlane;
 
-/// Why there is no connection to a server outside.
+/// An error from connecting to an external server.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum OutsideError {
     #[error(transparent)]
@@ -77,7 +77,7 @@ fn is_of_cluster(plane: &DataPlane, view: &View, address: IpAddr) -> bool {
             .is_some()
 }
 
-/// A connection to a server that a tenant has named.
+/// Connects to an external server that a tenant chose.
 pub(crate) async fn dial_outside(
     plane: &DataPlane,
     from: &End,
@@ -86,14 +86,15 @@ pub(crate) async fn dial_outside(
     scheme: Scheme,
 ) -> Result<ByteStream, OutsideError> {
     let route = Route::resolve(host, port, scheme, Reach::Tenant).await?;
+    // Network policies match addresses, so they can only be checked after the name is resolved.
     let route =
         route.restrict(|address| permit(plane, from, &End::Address(address), port, Protocol::Tcp));
     let stream = route.map_err(OutsideError::Policy)?.connect().await?;
     Ok(Box::pin(stream.compat()))
 }
 
-/// A connection of the API server to the host of a URL. An administrator has named it, so it may be
-/// on the machine's loopback.
+/// Connects the API server to the host of a URL. An administrator chose the host, so loopback
+/// addresses are allowed.
 pub(crate) async fn dial_host(
     plane: &Arc<DataPlane>,
     host: &str,
@@ -109,6 +110,7 @@ pub(crate) async fn dial_host(
             Err(error) => refusal = Some(error),
         }
     }
+    // The name points into the cluster, so do not fall back to the host's network.
     if let Some(refusal) = refusal {
         return Err(refusal);
     }

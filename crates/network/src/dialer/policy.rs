@@ -1,5 +1,4 @@
-//! NetworkPolicies: whether one end may open a connection to another, by the policies of a view. It
-//! opens nothing.
+//! Evaluates NetworkPolicies to decide whether a connection is allowed. This module does no I/O.
 //!
 //! A pod that no policy selects accepts and opens any connection. A selected pod needs a rule of
 //! one of its policies. Traffic from a node is always allowed, as in Kubernetes. Where a policy or
@@ -20,15 +19,14 @@ use super::Protocol;
 /// One end of a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum End {
-    /// A node, or the program itself on behalf of an authorized API user.
+    /// A node, or Coracle itself acting for an authorized API user.
     Node,
-    /// A pod.
     Pod(Uid),
-    /// An address that is no pod's.
+    /// An address that does not belong to a pod.
     Address(IpAddr),
 }
 
-/// Why a connection may not be.
+/// The reason why a connection is denied.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Denied {
     #[error("NetworkPolicy {namespace}/{name} allows no such {direction} connection")]
@@ -126,7 +124,7 @@ impl Seen<'_> {
         self.value["status"]["podIP"].as_str()?.parse().ok()
     }
 
-    /// The number of a port that it names.
+    /// Resolves one of the pod's named ports.
     fn port(&self, name: &str, protocol: Protocol) -> Option<u16> {
         let list = |field: &str| self.value["spec"][field].as_array().into_iter().flatten();
         let all = list("containers").chain(list("initContainers"));
@@ -191,8 +189,8 @@ pub(crate) fn check(
     Ok(())
 }
 
-/// A pod runs on for a while after a forced deletion. Its namespace and labels are gone then, so
-/// any policy might be about it.
+/// Fails closed for a pod that is still running after a forced deletion. Its namespace and labels
+/// are gone, so any policy might select it.
 fn check_is_known(view: &View, end: &End, direction: &'static str) -> Result<(), Denied> {
     let is_unknown = matches!(end, End::Pod(uid) if view.by_uid(uid).is_none());
     if is_unknown
@@ -205,7 +203,8 @@ fn check_is_known(view: &View, end: &End, direction: &'static str) -> Result<(),
     Ok(())
 }
 
-/// A pod with an address of its own: one with the host's network is its node to others.
+/// Returns the pod behind an end of a connection. A host-network pod yields `None`, because it has
+/// no address of its own.
 fn seen<'a>(view: &'a View, end: &End) -> Option<Seen<'a>> {
     let End::Pod(uid) = end else { return None };
     let object = view
@@ -235,7 +234,7 @@ struct Asked<'a> {
     protocol: Protocol,
 }
 
-/// The policies that are about a pod in a direction.
+/// Returns the policies that select a pod in one direction.
 fn policies<'a>(
     view: &'a View,
     pod: &'a Arc<Object>,
@@ -270,6 +269,7 @@ impl Asked<'_> {
             };
             let allowed =
                 |rule: &Rule| self.has_port(rule) && self.has_peer(rule, &key.namespace, other);
+            // Policies are additive: one matching rule in any of them allows the connection.
             if is_node || rules.iter().flatten().any(allowed) {
                 return Ok(());
             }
@@ -283,6 +283,7 @@ impl Asked<'_> {
     }
 
     fn has_port(&self, rule: &Rule) -> bool {
+        // An absent or empty list matches every port.
         let Some(ports) = rule.ports.as_ref().filter(|ports| !ports.is_empty()) else {
             return true;
         };
@@ -308,6 +309,7 @@ impl Asked<'_> {
     }
 
     fn has_peer(&self, rule: &Rule, namespace: &str, other: &Other<'_>) -> bool {
+        // An absent or empty list matches every peer.
         let Some(peers) = rule.from.as_ref().filter(|peers| !peers.is_empty()) else {
             return true;
         };
@@ -321,7 +323,7 @@ impl Asked<'_> {
         })
     }
 
-    /// Whether a peer is pods, this one among them.
+    /// Whether a peer selects pods, and this pod in particular.
     fn is_selected_by(&self, peer: &Peer, namespace: &str, pod: &Object) -> bool {
         peer.ip_block.is_none() && self.is_selected(peer, namespace, pod)
     }
@@ -329,6 +331,7 @@ impl Asked<'_> {
     fn is_selected(&self, peer: &Peer, namespace: &str, pod: &Object) -> bool {
         let own = &pod.key().namespace;
         let in_namespace = match &peer.namespace_selector {
+            // Without a namespace selector, a peer matches only the policy's own namespace.
             None => **own == *namespace,
             Some(selector) => {
                 let object = self.view.object(&ObjectKey::new(NAMESPACES, "", own));
@@ -346,13 +349,13 @@ impl Asked<'_> {
 /// The addresses and ports that a rule allows.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Opening {
-    /// Single addresses, and ranges with their exceptions; `None`: any.
+    /// Single addresses, and ranges with their exceptions. `None` allows any peer.
     pub(crate) peers: Option<(BTreeSet<Ipv4Addr>, Vec<Except>)>,
-    /// First and last ports; `None`: any, of any protocol.
+    /// Inclusive port ranges. `None` allows any port of any protocol.
     pub(crate) ports: Option<Vec<(Protocol, u16, u16)>>,
 }
 
-/// A range in CIDR notation, without these ranges.
+/// A CIDR range, and the ranges excluded from it.
 pub(crate) type Except = (String, Vec<String>);
 
 /// The allowed `ingress` or `egress` of a pod. `None`: no policy covers the direction, so all
@@ -382,7 +385,8 @@ pub(crate) fn openings(view: &View, pod: &Arc<Object>, direction: &str) -> Optio
     any.then_some(openings)
 }
 
-/// The openings of a rule. Names of ports are `target`'s, or each peer's own.
+/// Appends the traffic that a rule allows. Named ports resolve against `target`, or else against
+/// each peer.
 fn open(
     view: &View,
     rule: &Rule,
@@ -442,6 +446,7 @@ fn open(
                         .map(|port| (protocol, port, port)),
                 );
             }
+            // The name may map to a different number in each pod, so each pod gets its own entry.
             (Some(Value::String(name)), None) => openings.extend(pods.iter().filter_map(|pod| {
                 let address = address(pod)?;
                 let port = pod.port(name, protocol)?;
@@ -493,7 +498,7 @@ pub(crate) fn pods_in<'a>(
     })
 }
 
-/// The policies that are about a pod.
+/// Returns the policies that select a pod.
 pub(crate) fn about<'a>(
     view: &'a View,
     pod: &'a Arc<Object>,
@@ -512,7 +517,7 @@ fn has_address(block: &Block, address: IpAddr) -> bool {
             .any(|except| is_within(except, address))
 }
 
-/// Whether a range in CIDR notation has an address.
+/// Whether a CIDR range contains an address.
 pub(crate) fn is_within(range: &str, address: IpAddr) -> bool {
     let Some((network, prefix)) = range.split_once('/') else {
         return false;

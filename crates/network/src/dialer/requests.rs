@@ -25,26 +25,26 @@ pub(crate) struct Place {
     pub(crate) pod: Option<(String, Uid)>,
 }
 
-/// What the Dialer knows of a connection that clients share.
+/// The Dialer's state for a connection that clients share.
 #[derive(Debug)]
 pub(crate) struct Connection {
-    /// `None`: a Service of the member itself.
+    /// `None` for a Service that the member itself serves.
     place: Option<Place>,
-    /// The latest client. If the endpoint ends before it begins a request, the policies for this
-    /// client choose the next one.
+    /// The most recent client. If the endpoint terminates before it starts on a request, this
+    /// client's policies determine the next endpoint.
     client: Mutex<ServicePort>,
     has_moved: AtomicBool,
 }
 
 impl Connection {
-    /// Where the connection leads; `None` if it must get no further request.
+    /// Returns the connection's endpoint, or `None` if the connection must not be reused.
     pub(crate) fn place(&self) -> Option<&Place> {
         self.place
             .as_ref()
             .filter(|_| !self.has_moved.load(Ordering::Acquire))
     }
 
-    /// Names the client of the next request.
+    /// Records the client of the next request.
     pub(crate) fn is_for(&self, to: &ServicePort) {
         self.client().clone_from(to);
     }
@@ -54,18 +54,18 @@ impl Connection {
     }
 }
 
-/// What takes a request.
+/// The destination of a request.
 pub(crate) enum Taken<T> {
     /// A runtime of this process.
     Here(Responder),
-    /// A connection that the caller had.
+    /// A connection from the caller's pool.
     Kept(T),
     /// A new connection.
     Opened(ByteStream, Arc<Connection>),
 }
 
-/// Finds the endpoint for a request. `kept` offers an open connection to a place. The Service
-/// counts the request until [`Open`] is dropped.
+/// Finds the endpoint for a request. `kept` returns a pooled connection to an endpoint, if there is
+/// one. The Service counts the request until [`Open`] is dropped.
 ///
 /// An upgrade needs a connection, so no runtime takes it directly.
 pub(crate) async fn reach_for_request<T>(
@@ -83,7 +83,7 @@ pub(crate) async fn reach_for_request<T>(
         let endpoint = attempts.next().await?;
         let taken = match responder(plane, &endpoint, is_upgrade) {
             Some(responder) => Ok(Taken::Here(responder)),
-            // Boxed, so that a request for this process has no room for a dial.
+            // Boxed to keep the future small for requests that are served in this process.
             None => Box::pin(connection(plane, to, &endpoint, &kept)).await,
         };
         match taken {
@@ -143,6 +143,7 @@ async fn connection<T>(
     // The pod sees the node as its peer. A client's address would be wrong for the connection's
     // next request.
     let stream = open(plane, &End::Node, endpoint).await?;
+    // Never pool a connection to a terminating pod.
     Ok(opened(plane, to, Some(place).filter(|_| !ends), stream))
 }
 
@@ -159,6 +160,7 @@ fn opened<T>(
     });
     let moving = Arc::clone(&connection);
     let next = move || {
+        // After a handover, `place` no longer describes where the connection leads.
         moving.has_moved.store(true, Ordering::Release);
         moving.client().clone()
     };

@@ -1,5 +1,5 @@
-//! Connections over a data plane whose pods are names: each says at once which pod it is, and how
-//! it was reached.
+//! Tests connections over a fake data plane. Each pod immediately sends its name and how it was
+//! reached.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +13,8 @@ use super::*;
 use crate::Pods;
 use crate::testing::{duplex, plane, view_of};
 
-/// The node `here` is of this process, `there` of another member. These pods refuse.
+/// The node `here` is local, and `there` belongs to another member. The listed pods refuse
+/// connections.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct World {
     refusing: BTreeSet<String>,

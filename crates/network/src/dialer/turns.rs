@@ -1,5 +1,4 @@
-//! The order of a service's endpoints: each comes first in its turn, and a client stays with its
-//! endpoint as long as the service says.
+//! Round-robin load balancing and session affinity for a Service's endpoints.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -13,12 +12,13 @@ use tokio::time::Instant;
 use super::endpoints::{self, Candidates, Endpoint, Unroutable};
 use super::{Protocol, ServicePort, Via};
 
-/// How many services' turns are remembered; beyond, all begin anew.
+/// The maximum number of Services with a round-robin position. Exceeding it resets all positions.
 const TURNS_MAX: usize = 10_000;
-/// How many clients' endpoints are remembered; beyond, those whose time is over are forgotten, and
-/// all if none is.
+/// The maximum number of session affinity entries. At the limit, expired entries are dropped, or
+/// all of them if none has expired.
 const CLIENTS_MAX: usize = 65_536;
-/// How many endpoints are remembered until the cluster's next change; beyond, all are read again.
+/// The maximum number of cached endpoints. Exceeding it clears the cache, as does any change in the
+/// cluster.
 const KNOWN_MAX: usize = 16_384;
 
 /// A member's load-balancing state: each Service's next endpoint, and the clients with session
@@ -30,8 +30,8 @@ pub struct Turns {
     known: Mutex<Known>,
 }
 
-/// The candidates that clients have asked for at one revision. A proxy asks for each request, and a
-/// host for each call.
+/// A cache of candidates for one revision. It pays off because a proxy looks them up for every
+/// request, and a host for every call.
 #[derive(Debug, Default)]
 struct Known {
     revision: Revision,
@@ -39,7 +39,7 @@ struct Known {
     endpoints: usize,
 }
 
-/// The endpoint that a client stays with, and until when.
+/// A client's session affinity: its endpoint and the expiry time.
 #[derive(Clone, Copy, Debug)]
 struct Stay {
     address: IpAddr,
@@ -47,7 +47,7 @@ struct Stay {
 }
 
 impl Turns {
-    /// The endpoints that a connection may be tried at.
+    /// Returns the endpoints that a connection may try, from the cache if possible.
     pub(super) fn candidates(
         &self,
         view: &View,
@@ -67,6 +67,7 @@ impl Turns {
         if let Some((_, candidates)) = ways.into_iter().flatten().find(|(via, _)| *via == to.via) {
             return Ok(candidates.clone());
         }
+        // Release the lock so that other connections need not wait while this one reads the slices.
         drop(known);
         let candidates = endpoints::candidates(view, to)?;
         let mut known = lock();
@@ -85,8 +86,8 @@ impl Turns {
         Ok(candidates)
     }
 
-    /// Puts the endpoints into the order in which they are tried: first the one that the client
-    /// stays with, or else the next in turn.
+    /// Orders the endpoints for a connection. The client's affinity endpoint comes first, or else
+    /// the next in round-robin order.
     pub(super) fn order(
         &self,
         to: &ServicePort,
@@ -112,7 +113,7 @@ impl Turns {
         endpoints
     }
 
-    /// A client was connected: it stays for a time where its service wants that.
+    /// Records a connection, and renews the client's session affinity if the Service uses it.
     pub(super) fn connected(
         &self,
         to: &ServicePort,

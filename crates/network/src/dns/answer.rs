@@ -13,17 +13,17 @@ use super::server::serve_stream;
 use super::zone;
 use crate::DataPlane;
 
-/// The handling of a packet.
+/// The outcome of handling a packet locally.
 pub(super) enum Answered {
-    /// These bytes are the answer.
+    /// The complete response.
     At(Vec<u8>),
-    /// It gets none.
+    /// The packet gets no response.
     Never,
-    /// A resolver outside has the answer.
+    /// An upstream resolver must be queried.
     Asks(Asks),
 }
 
-/// A question whose answer, or the rest of the answer, a resolver outside has.
+/// A query that an upstream resolver must answer, in full or in part.
 pub(super) struct Asks {
     question: Box<Question>,
     reply: Reply,
@@ -39,7 +39,8 @@ impl Asks {
         } = self;
         let rest = plane.upstream.ask(&name, question.query.query_type()).await;
         reply.answers.extend(rest.answers);
-        // After an alias the name that was asked for is there.
+        // If an alias was found, the queried name exists, so only a server failure overrides the
+        // code.
         if reply.answers.is_empty() || rest.code == ResponseCode::ServFail {
             reply.code = rest.code;
         }
@@ -49,7 +50,7 @@ impl Asks {
     }
 }
 
-/// Answers one packet as far as this member can alone.
+/// Answers a packet as far as possible without an upstream resolver.
 pub(super) fn answer_at_once(plane: &DataPlane, packet: &[u8], transport: Transport) -> Answered {
     let question = match message::read(packet, transport) {
         Read::Question(question) => question,

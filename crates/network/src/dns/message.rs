@@ -1,24 +1,24 @@
-//! Questions and answers as bytes. It knows no names and asks no resolver.
+//! Parses DNS queries and encodes responses. This module does no lookups.
 
 use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_proto::rr::{DNSClass, Record};
 use hickory_proto::serialize::binary::{BinEncodable as _, BinEncoder};
 
-/// The largest answer over UDP to a client that does not say how much it can take (RFC 1035).
+/// The largest UDP response for a client that does not advertise a buffer size (RFC 1035).
 const UDP_MAX: u16 = 512;
 /// The largest UDP answer that needs no fragmentation (DNS flag day 2020).
 const UDP_EDNS_MAX: u16 = 1232;
-/// The bytes of a header: a shorter packet is no question.
+/// The size of a DNS header. A shorter packet cannot be a query.
 const HEADER_BYTES: usize = 12;
 
-/// How a question came.
+/// The transport that a query arrived on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Transport {
     Udp,
     Tcp,
 }
 
-/// A question that can be answered.
+/// A valid query, with the details needed to encode its response.
 #[derive(Clone, Debug)]
 pub(crate) struct Question {
     pub(crate) query: Query,
@@ -33,15 +33,15 @@ pub(crate) struct Question {
 pub(crate) enum Read {
     /// A valid query.
     Question(Box<Question>),
-    /// It is answered at once, with these bytes.
+    /// An error response to send immediately.
     Reply(Vec<u8>),
-    /// The packet is no query. Answering could make two servers talk to each other for ever.
+    /// The packet is not a query. Responding could make two servers reply to each other forever.
     Drop,
 }
 
 /// Reads a packet.
 pub(crate) fn read(packet: &[u8], transport: Transport) -> Read {
-    // The third byte's highest bit says that it is an answer.
+    // The highest bit of the third byte is QR, which marks a response.
     if packet.len() < HEADER_BYTES || packet[2] & 0x80 != 0 {
         return Read::Drop;
     }
@@ -80,6 +80,7 @@ pub(crate) fn read(packet: &[u8], transport: Transport) -> Read {
 fn refuse(id: u16, op_code: OpCode, code: ResponseCode, query: Option<&Query>) -> Read {
     let mut message = Message::error_msg(id, op_code, code);
     message.add_queries(query.cloned());
+    // The upper bits of an extended response code are carried in the EDNS record.
     if code.high() > 0 {
         message.set_edns(edns());
     }
@@ -103,7 +104,7 @@ pub(crate) struct Reply {
 }
 
 impl Question {
-    /// The encoded answer. One that does not fit is marked as truncated.
+    /// Encodes the response, and marks it as truncated if it does not fit.
     pub(crate) fn reply(&self, reply: Reply) -> Option<Vec<u8>> {
         let mut message = Message::new(self.id, MessageType::Response, OpCode::Query);
         message.metadata.recursion_desired = self.recursion_desired;
@@ -121,7 +122,7 @@ impl Question {
         if !is_truncated(&whole) || message.additionals.is_empty() {
             return Some(whole);
         }
-        // Drop the additional records first: without it the answer may be whole.
+        // The response may fit without the optional additional records.
         message.additionals.clear();
         self.encode(&message)
     }

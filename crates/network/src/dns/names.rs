@@ -20,9 +20,8 @@ pub(crate) enum Subject {
     Domain,
     /// The version of the specification.
     Version,
-    /// `svc` or `pod`, or a namespace below.
+    /// `svc` or `pod`, optionally with a namespace.
     Branch(Option<String>),
-    /// A service.
     Service(ObjectKey),
     /// All ports of a service that have a protocol.
     Ports(ObjectKey, Protocol),
@@ -32,7 +31,7 @@ pub(crate) enum Subject {
     Endpoint(ObjectKey, String),
     /// A pod of a namespace, by its dashed address.
     Pod(String, IpAddr),
-    /// The name has no known form.
+    /// The name matches no known form.
     Nothing,
 }
 
@@ -83,7 +82,7 @@ fn protocol(label: &str) -> Option<Protocol> {
     }
 }
 
-/// An address whose parts dashes stand between: dots of version 4, colons of version 6.
+/// Parses an address in which dashes replace the dots of IPv4 or the colons of IPv6.
 fn dashed(label: &str) -> Option<IpAddr> {
     label
         .replace('-', ".")
@@ -104,7 +103,7 @@ pub(crate) fn dash(address: IpAddr) -> String {
     address.to_string().replace(['.', ':'], "-")
 }
 
-/// The address that a name of the reverse tree asks about (`7.0.42.10.in-addr.arpa`).
+/// Parses the address in a reverse lookup name, such as `7.0.42.10.in-addr.arpa`.
 pub(crate) fn reversed(name: &str) -> Option<IpAddr> {
     if let Some(rest) = name.strip_suffix(".in-addr.arpa") {
         let parts: Vec<&str> = rest.rsplit('.').collect();

@@ -1,4 +1,4 @@
-//! The DNS on sockets: UDP and TCP at one address, with bounds against floods.
+//! Serves DNS over UDP and TCP on one address, with limits against floods.
 
 use std::io;
 use std::net::SocketAddr;
@@ -15,18 +15,18 @@ use super::answer::{Answered, answer, answer_at_once, invalid};
 use super::message::Transport;
 use crate::{DataPlane, accept};
 
-/// How many questions over UDP wait for others outside at a time; more are dropped, and clients ask
-/// again.
+/// The maximum number of UDP queries that wait for an upstream resolver. Further queries are
+/// dropped, and clients retry.
 const QUESTIONS_MAX: usize = 1024;
-/// How many connections there are at a time.
+/// The maximum number of concurrent TCP connections.
 const CONNECTIONS_MAX: usize = 256;
-/// How long a client may be silent on a connection, or take nothing.
+/// The time limit for a TCP client to send a query and read the response.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
-/// How many questions one connection may bring.
+/// The maximum number of queries on one connection.
 const QUESTIONS_PER_CONNECTION: usize = 1000;
-/// The longest question: a name and EDNS need no more.
+/// The maximum size of a query, which is ample for a name and EDNS options.
 const QUESTION_MAX: usize = 4096;
-/// Ports that are tried where the system chooses one.
+/// The number of ports to try when the operating system chooses the port.
 const PORTS_TRIED: u32 = 16;
 
 /// The sockets of a DNS server: UDP and TCP at one port.
@@ -37,11 +37,11 @@ pub struct Server {
 }
 
 impl Server {
-    /// Opens both sockets; for port 0 at any port that is free for both protocols.
+    /// Binds both sockets. Port 0 selects a port that is free for both protocols.
     ///
     /// # Errors
     ///
-    /// When the address cannot be had.
+    /// Fails if the address cannot be bound.
     pub async fn bind(address: SocketAddr) -> io::Result<Self> {
         let (datagrams, connections) = bind(address).await?;
         Ok(Self {
@@ -50,11 +50,11 @@ impl Server {
         })
     }
 
-    /// The address that it is served at.
+    /// Returns the local address.
     ///
     /// # Errors
     ///
-    /// When the operating system does not say.
+    /// Fails if the operating system cannot report the address.
     pub fn address(&self) -> io::Result<SocketAddr> {
         self.datagrams.local_addr()
     }
@@ -65,7 +65,7 @@ impl Server {
             let closed = plane.shutdown.clone();
             let datagrams =
                 serve_datagrams(Arc::clone(&plane), Arc::new(self.datagrams), closed.clone());
-            // Datagrams have a task of their own, so that none of them polls the listener.
+            // UDP gets its own task, so that a datagram does not also poll the TCP listener.
             let datagrams = crate::task::spawn(datagrams);
             serve_connections(plane, self.connections, closed).await;
             let _ = datagrams.await;
@@ -73,8 +73,8 @@ impl Server {
     }
 }
 
-/// Both sockets at one port. Where the system chooses it, it does so for the first of them: the
-/// other protocol's may be taken.
+/// Binds UDP and TCP to the same port. The operating system only picks a port that is free for UDP,
+/// so this retries if it is taken for TCP.
 async fn bind(address: SocketAddr) -> io::Result<(UdpSocket, TcpListener)> {
     let mut tries = if address.port() == 0 { PORTS_TRIED } else { 1 };
     loop {
@@ -87,7 +87,7 @@ async fn bind(address: SocketAddr) -> io::Result<(UdpSocket, TcpListener)> {
     }
 }
 
-/// Answers datagrams until it is closed.
+/// Answers UDP queries until `closed` is canceled.
 pub(crate) async fn serve_datagrams(
     plane: Arc<DataPlane>,
     socket: Arc<UdpSocket>,
@@ -100,12 +100,12 @@ pub(crate) async fn serve_datagrams(
             received = socket.recv_from(&mut buffer) => received,
             () = closed.cancelled() => return,
         };
-        // An answer that a client refused comes back as an error; the server ignores it.
+        // A client's rejection of an earlier response shows up here as an error. Ignore it.
         let Ok((length, client)) = received else {
             continue;
         };
         match answer_at_once(&plane, &buffer[..length], Transport::Udp) {
-            // Where there is no room to send it, it is lost like any datagram.
+            // If the send buffer is full, drop the response. UDP clients retry.
             Answered::At(reply) => drop(socket.try_send_to(&reply, client)),
             Answered::Never => {}
             Answered::Asks(asks) => {
@@ -142,8 +142,8 @@ async fn serve_connections(
     accept::connections(&listener, CONNECTIONS_MAX, &closed, serve).await;
 }
 
-/// Answers the questions of one connection, each with its length in two bytes before it, until it
-/// ends.
+/// Answers the queries on one connection until it closes. Each message has a two-byte length
+/// prefix.
 pub(crate) async fn serve_stream(
     plane: &DataPlane,
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
@@ -187,7 +187,7 @@ mod tests {
         for _ in 0..500 {
             taken.push(TcpListener::bind("127.0.0.1:0").await.unwrap());
         }
-        // One in fifty of them would be one that is taken.
+        // Without retries, about one attempt in fifty would hit a port that is taken.
         for _ in 0..1_000 {
             let (datagrams, connections) = bind(([127, 0, 0, 1], 0).into()).await.unwrap();
             assert_eq!(

@@ -17,25 +17,25 @@ use tokio::sync::Semaphore;
 use super::message::Reply;
 use crate::Range;
 
-/// How many answers are kept.
+/// The maximum number of cached responses.
 const CACHE_MAX: u64 = 10_000;
 /// The longest time in the cache, regardless of the TTL.
 const KEPT_MAX: Duration = Duration::from_secs(30);
-/// How many questions are asked at a time; beyond, a question fails at once, lest a flood here is
-/// one there.
+/// The maximum number of concurrent upstream queries. Further queries fail immediately, so that a
+/// flood is not passed upstream.
 const QUESTIONS_MAX: usize = 512;
-/// How long a resolver has, and how often one is asked.
+/// The timeout of an upstream query, and the number of attempts.
 const TIMEOUT: Duration = Duration::from_secs(2);
 const ATTEMPTS: usize = 2;
-/// How long the machine's list of resolvers counts. A laptop gets another one in each network.
+/// How often the host's resolver list is reread. It changes when a laptop switches networks.
 const READ_AGAIN_AFTER: Duration = Duration::from_secs(2);
 
-/// The resolvers for names outside the cluster, and the answers that they gave last.
+/// The resolvers for names outside the cluster, with a response cache.
 pub struct Upstream {
-    /// The configured resolvers; empty: the machine's.
+    /// The configured resolvers. If empty, the host's resolvers are used.
     given: Vec<SocketAddr>,
-    /// The addresses of the cluster's Services: where the machine's resolver is the cluster's DNS,
-    /// the DNS must not ask itself.
+    /// The Service CIDR. Resolvers in it are skipped, so that the cluster's DNS never queries
+    /// itself.
     own: Range,
     current: Mutex<Option<Current>>,
     /// The cached answers. The cache is separate from the resolver's, so that a hit needs no query
@@ -44,7 +44,7 @@ pub struct Upstream {
     permits: Semaphore,
 }
 
-/// The client for the resolvers of the last reading.
+/// The client for the most recently read list of resolvers.
 struct Current {
     read_at: Instant,
     servers: Vec<IpAddr>,
@@ -60,9 +60,9 @@ impl std::fmt::Debug for Upstream {
 }
 
 impl Upstream {
-    /// Asks the given resolvers, or without any those of the machine (`/etc/resolv.conf`). `own` is
-    /// the range of the Services' addresses: resolvers there are left out, because the cluster's
-    /// DNS would ask itself.
+    /// Uses the given resolvers, or the host's (`/etc/resolv.conf`) if there are none. `own` is the
+    /// Service CIDR. Host resolvers in that range are skipped, because the cluster's DNS would
+    /// query itself.
     pub fn new(given: Vec<SocketAddr>, own: Range) -> Self {
         let known = ResponseCache::new(CACHE_MAX, TtlConfig::from_opts(&options()));
         Self {
@@ -89,6 +89,7 @@ impl Upstream {
                 given()
             };
             let servers: Vec<IpAddr> = listed.iter().map(|server| server.ip).collect();
+            // Keep the existing client unless the list has changed.
             let same = current.take().filter(|current| current.servers == servers);
             let resolver = same.map_or_else(|| resolver(listed), |current| current.resolver);
             *current = Some(Current {
@@ -100,8 +101,7 @@ impl Upstream {
         current.as_ref()?.resolver.clone()
     }
 
-    /// Gives the answer that is kept, or asks a resolver. Every failure is SERVFAIL, as clients
-    /// know it.
+    /// Returns a cached response, or queries a resolver. Every failure becomes SERVFAIL.
     pub(crate) async fn ask(&self, name: &Name, kind: RecordType) -> Reply {
         let query = Query::query(name.clone(), kind);
         if let Some(known) = self.known.get(&query, Instant::now()) {
@@ -178,6 +178,7 @@ fn options() -> ResolverOpts {
     options.ndots = 0;
     options.timeout = TIMEOUT;
     options.attempts = ATTEMPTS;
+    // `Upstream` has its own cache.
     options.cache_size = 0;
     options.positive_max_ttl = Some(KEPT_MAX);
     options.negative_max_ttl = Some(KEPT_MAX);

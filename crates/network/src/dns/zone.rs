@@ -1,5 +1,5 @@
-//! The cluster's zone, which answers queries from a view. A pure function, and all that Kubernetes'
-//! DNS specification asks for.
+//! The cluster's DNS zone: a pure function from a view and a query to an answer. It implements the
+//! whole Kubernetes DNS specification.
 
 use std::net::IpAddr;
 
@@ -14,15 +14,14 @@ use hickory_proto::rr::{Name, RData, Record, RecordType};
 use super::names::{self, CLUSTER_DOMAIN, Subject};
 use crate::dialer::{self, Protocol, Published};
 
-/// For how long an answer holds, in seconds: CoreDNS' default for Kubernetes. Negative answers hold
-/// as long.
+/// The TTL of positive and negative answers in seconds, which is CoreDNS's default for Kubernetes.
 pub(crate) const TTL_SECONDS: u32 = 5;
-/// How many external names may lead to one another.
+/// The maximum length of a chain of `ExternalName` Services.
 const ALIASES_MAX: usize = 8;
 /// The version of the specification.
 const VERSION: &str = "1.1.0";
 
-/// An answer.
+/// The zone's answer to a query.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Answer {
     pub(crate) answers: Vec<Record>,
@@ -56,8 +55,8 @@ impl Answer {
     }
 }
 
-/// Answers a question; `is_ours` says whether an address is of the cluster's ranges, so that no
-/// resolver outside is asked about it.
+/// Answers a query. `is_ours` reports whether an address is in the cluster's ranges. Reverse
+/// lookups of such addresses never go upstream.
 pub(crate) fn answer(
     view: &View,
     question: &Name,
@@ -86,6 +85,7 @@ fn follow(view: &View, owner: &Name, kind: RecordType, aliases: usize) -> Answer
     match subject {
         Subject::Domain => Answer::of(domain(owner, kind)),
         Subject::Version => Answer::of(version(owner, kind)),
+        // These names have children but no records, so the answer is empty instead of NXDOMAIN.
         Subject::Branch(None) => Answer::default(),
         Subject::Branch(Some(namespace)) if has_namespace(view, &namespace) => Answer::default(),
         Subject::Pod(namespace, address) if has_namespace(view, &namespace) => {
@@ -171,7 +171,7 @@ fn server() -> Option<Name> {
     Name::from_ascii(format!("ns.dns.{CLUSTER_DOMAIN}.")).ok()
 }
 
-/// The record that negative answers carry, which says how long they hold.
+/// Returns the SOA record, which gives negative answers their TTL.
 pub(crate) fn authority() -> Option<Record> {
     let zone = Name::from_ascii(format!("{CLUSTER_DOMAIN}.")).ok()?;
     let person = Name::from_ascii(format!("hostmaster.{CLUSTER_DOMAIN}.")).ok()?;
@@ -205,6 +205,7 @@ fn service(view: &View, owner: &Name, kind: RecordType, key: &ObjectKey) -> Answ
     if let Some(address) = service.address() {
         return Answer::of(host(owner, kind, [address]));
     }
+    // A headless Service resolves to its ready endpoints.
     let ready = dialer::published(view, key);
     if ready.is_empty() {
         return Answer::no_name();
@@ -299,7 +300,8 @@ fn ports(
     answer
 }
 
-/// The names of an address: those of a service, or of endpoints of headless services.
+/// Answers a reverse lookup with the name of a Service, or the names of headless Services'
+/// endpoints.
 fn reverse(view: &View, owner: &Name, kind: RecordType, address: IpAddr, is_ours: bool) -> Answer {
     let mut owners = Vec::new();
     if let Some(key) = dialer::service_at(view, address) {

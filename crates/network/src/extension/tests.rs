@@ -1,4 +1,4 @@
-//! Calls of a server on this machine's loopback.
+//! Tests calls to a server on the loopback interface.
 
 use std::convert::Infallible;
 use std::net::IpAddr;
@@ -43,9 +43,8 @@ impl crate::Pods for NoPods {
     }
 }
 
-/// A server with a certificate for `name` that ends in `year`: that of its authority, or one that
-/// the authority signed. It answers with the number of the connection and the headers about the
-/// user.
+/// Starts a server with a certificate for `name` that expires in `year`, either self-signed or
+/// signed by a CA. It responds with the connection's number and the user headers.
 async fn serve(name: &str, year: i32, is_self_signed: bool) -> Server {
     let key = || KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let mut params = CertificateParams::new([name.to_owned()]).unwrap();

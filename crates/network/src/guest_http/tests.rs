@@ -47,8 +47,8 @@ fn holding(kind: &str, namespace: &str, name: &str, fields: &[(&str, String)]) -
     json!({"kind": kind, "metadata": {"namespace": namespace, "name": name}, "data": data})
 }
 
-/// Calls the server `api.example.com` of an authority as `host`, and tells whether the server saw a
-/// client certificate.
+/// Connects to `host` at a server whose certificate is for `api.example.com`. Returns whether the
+/// server saw a client certificate.
 async fn call(
     authority: &Authority,
     host: &str,

@@ -14,12 +14,13 @@ const NLMSG_ERROR: u16 = 2;
 const NLA_F_NESTED: u16 = 1 << 15;
 const NLA_TYPE: u16 = (1 << 14) - 1;
 pub(super) const AF_INET: u8 = 2;
-/// The bytes of a message's head, and of the head of its subsystem.
+/// The sizes of the netlink header and of the subsystem's header.
 const HEAD: usize = 16;
 const FAMILY_HEAD: usize = 4;
-/// The kernel's messages have a few hundred bytes.
+/// The size of the receive buffer. The kernel's messages are a few hundred bytes long.
 pub(super) const MESSAGE_MAX: usize = 8192;
-/// The kernel answers within the system call. This bound only keeps a thread from hanging for ever.
+/// The kernel replies during the system call, so this timeout only keeps a thread from hanging
+/// forever.
 const ANSWER_WAIT: Duration = Duration::from_secs(1);
 
 pub(super) fn open() -> io::Result<Socket> {
@@ -40,7 +41,7 @@ pub(super) fn ask(mut socket: &Socket, request: &[u8]) -> io::Result<Vec<u8>> {
     attributes(&answer[..length]).map(<[u8]>::to_vec)
 }
 
-/// A request about IPv4. `resource` is the number of a queue, or else 0.
+/// Builds an IPv4 request. `resource` is a queue number, or 0.
 pub(super) fn request(kind: u16, flags: u16, resource: u16, attributes: &[Vec<u8>]) -> Vec<u8> {
     let body = attributes.concat();
     let mut message = ((HEAD + FAMILY_HEAD + body.len()) as u32)
@@ -48,7 +49,7 @@ pub(super) fn request(kind: u16, flags: u16, resource: u16, attributes: &[Vec<u8
         .to_vec();
     message.extend(kind.to_ne_bytes());
     message.extend((NLM_F_REQUEST | flags).to_ne_bytes());
-    // A request needs no sequence number, because it has its answer before the next one.
+    // No sequence number is needed, because each reply is read before the next request.
     message.extend([0; 8]);
     message.extend([AF_INET, 0]);
     message.extend(resource.to_be_bytes());
@@ -78,7 +79,7 @@ pub(super) fn nested(kind: u16, attributes: &[Vec<u8>]) -> Vec<u8> {
     attribute(kind | NLA_F_NESTED, &attributes.concat())
 }
 
-/// A value with its length and kind before it, and filled up to four bytes.
+/// Encodes an attribute: its length, type and value, padded to a multiple of four bytes.
 pub(super) fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
     let length = u16::try_from(4 + value.len()).expect("a value is short");
     let mut bytes = length.to_ne_bytes().to_vec();
@@ -88,7 +89,7 @@ pub(super) fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// The value of a kind among attributes.
+/// Returns the value of the first attribute of the given type.
 pub(super) fn find(mut attributes: &[u8], wanted: u16) -> Option<&[u8]> {
     loop {
         let length = usize::from(u16::from_ne_bytes(attributes.get(..2)?.try_into().ok()?));

@@ -1,5 +1,5 @@
-//! NetworkPolicies for traffic that bypasses the Dialer: containers of one bridge among themselves,
-//! and from containers to the outside and back. The rules of the policies, as rules of the table.
+//! Translates NetworkPolicies into nftables rules for traffic that bypasses the Dialer: between
+//! containers on one bridge, and between containers and the outside.
 //!
 //! If the node cannot install them, the policies get Events.
 
@@ -17,24 +17,25 @@ use crate::dialer::{self, Opening, Protocol};
 use crate::reporter::Reporter;
 use crate::{DataPlane, Range};
 
-/// How many addresses one rule may name; a rule with more opens nothing, and the log says so.
+/// The maximum number of addresses in one rule. A larger rule allows nothing and logs a warning.
 const ADDRESSES_MAX: usize = 4_096;
-/// The name that events come from.
+/// The component that reports the Events.
 const COMPONENT: &str = "network-policy";
-/// Whether the kernel shows packets between containers of one bridge to the host's rules.
+/// The sysctl that makes bridged packets pass through the host's netfilter rules.
 const BRIDGED: &str = "/proc/sys/net/bridge/bridge-nf-call-iptables";
 
-/// A container pod of this host that policies are about.
+/// The rules for a local container pod that policies select.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct PodRules {
     address: Ipv4Addr,
-    /// The allowed ingress and egress; `None`: all traffic.
+    /// The allowed ingress and egress. `None` allows all traffic.
     ingress: Option<Vec<Opening>>,
     egress: Option<Vec<Opening>>,
 }
 
 /// The revisions that the policy rules depend on.
 pub(super) fn changes(view: &View) -> [Revision; 3] {
+    // Without policies, changes to pods and namespaces need not wake the caller.
     if view.count(&NETWORK_POLICIES, None) == 0 {
         return [
             view.last_change(&NETWORK_POLICIES),
@@ -68,7 +69,7 @@ pub(super) fn of(view: &View, bridges: &[Range]) -> Vec<PodRules> {
     rules
 }
 
-/// Writes the chains: one for each isolated direction of a pod, and the one that leads to them.
+/// Writes one chain for each isolated direction of a pod, and the chain that jumps to them.
 pub(super) fn write(text: &mut String, rules: &[PodRules]) {
     if rules.is_empty() {
         return;
@@ -99,7 +100,7 @@ pub(super) fn write(text: &mut String, rules: &[PodRules]) {
     let _ = writeln!(text, "    ct state established,related accept\n{jumps}  }}");
 }
 
-/// The lines of an opening; `side` is where the other end's address is.
+/// Writes the rules for an opening. `side` is the field that holds the peer's address.
 fn lines(opening: &Opening, side: &str, text: &mut String) {
     let mut peers = Vec::new();
     match &opening.peers {
@@ -131,6 +132,7 @@ fn lines(opening: &Opening, side: &str, text: &mut String) {
             }
         }
     }
+    // Use `return` and not `accept`, so that the other pod's chain is checked too.
     for peer in peers {
         let Some(ports) = &opening.ports else {
             let _ = writeln!(text, "    {peer}return");
@@ -147,7 +149,7 @@ fn lines(opening: &Opening, side: &str, text: &mut String) {
     }
 }
 
-/// Why packets between containers of one bridge are not seen, where they are not.
+/// Returns a message if the host's rules cannot see packets between containers on one bridge.
 pub(super) fn blind() -> Option<String> {
     let shown = std::fs::read_to_string(BRIDGED).is_ok_and(|text| text.trim() == "1");
     (!shown).then(|| {
@@ -155,7 +157,7 @@ pub(super) fn blind() -> Option<String> {
     })
 }
 
-/// Tells policies that they do not hold here.
+/// Reports Events on NetworkPolicies that this node cannot enforce.
 #[derive(Debug)]
 pub(super) struct Unenforced {
     plane: Arc<DataPlane>,
@@ -172,8 +174,8 @@ impl Unenforced {
         }
     }
 
-    /// Says of each policy about a container of this node that it does not hold for all, and why;
-    /// once of each version.
+    /// Reports why each policy that selects a container of this node is not fully enforced, once
+    /// per version of the policy.
     pub(super) async fn tell(&mut self, view: &View, why: &str) {
         if view.count(&NETWORK_POLICIES, None) == 0 {
             self.told.clear();

@@ -1,9 +1,9 @@
-//! Changes of the host's network: this process makes them where it has the privilege, and else asks
-//! a helper.
+//! Changes the host's network, directly if this process has the privilege and otherwise through a
+//! helper process.
 //!
-//! The same code does the work in both cases ([`Work`]). A helper reads orders from its input and
-//! answers each on its output. It ends with its input, and then removes its changes: so nothing is
-//! left behind a process that was killed.
+//! The same code does the work in both cases ([`Work`]). A helper reads commands from its input and
+//! writes a reply to each. When its input closes, it undoes its changes and exits, so a killed
+//! process leaves nothing behind.
 
 use std::collections::BTreeSet;
 use std::fmt::Debug;
@@ -32,42 +32,42 @@ use super::tracking::Tracking;
 use super::{Condition, lock, tools};
 use crate::Range;
 
-/// How long a helper may take to greet, and to exit.
+/// How long a helper may take to send its first message, and to exit.
 const START_WAIT: Duration = Duration::from_secs(20);
 const END_WAIT: Duration = Duration::from_secs(5);
-/// How long an order may take: a table with many policies takes the kernel a while.
+/// How long a command may take. The kernel needs a while to load a table with many policies.
 const ORDER_WAIT: Duration = Duration::from_mins(1);
-/// When a helper that hears nothing ends: an Engine that was started again may keep the input of a
-/// helper whose process is gone.
+/// How long an idle helper waits before it exits. A restarted Docker Engine may keep a helper's
+/// input open after the parent process is gone.
 const SILENCE_MAX: Duration = Duration::from_mins(1);
-/// How many orders wait.
+/// The capacity of the command queue.
 const ORDERS_MAX: usize = 64;
-/// The longest order or answer: tables of many policies are long.
+/// The size limit of a command or reply. A table with many policies is large.
 const MESSAGE_MAX: u64 = 64 << 20;
-/// How often, and how far apart, a helper looks whether the process that gave its orders has ended:
-/// two seconds in all.
+/// The number and spacing of a helper's checks that its parent process has exited: two seconds in
+/// total.
 const LOCK_TRIES: u32 = 20;
 const LOCK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// An operation on the host's network.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Order {
-    /// Replace the table by this text.
+    /// Replace the table with this ruleset.
     Apply(String),
-    /// Give the table as the kernel has it.
+    /// List the table as the kernel has it.
     List,
     /// Remove the table.
     Remove,
     /// Route a range to this host.
     AddRoute(Range),
-    /// Remove that route.
+    /// Remove the route of a range.
     RemoveRoute(Range),
     /// Look up the original destination of a redirected datagram.
     OriginalDestination {
         client: SocketAddrV4,
         redirected_to: SocketAddrV4,
     },
-    /// Give the next connection between these ends the client's address.
+    /// Use the client's address as the source of the next connection from `own` to `to`.
     Translate {
         own: SocketAddrV4,
         to: SocketAddrV4,
@@ -75,12 +75,12 @@ pub(super) enum Order {
     },
     /// Add the rules that send marked packets to the queue, unless they exist.
     AddQueueRules,
-    /// Connect to this port of the loopback, and relay the queue's packets and verdicts there. The
-    /// answer is the connection's source.
+    /// Connect to this loopback port, and relay the queue's packets and verdicts over it. The reply
+    /// is the connection's source address.
     RelayQueue(u16),
 }
 
-/// Carries out orders.
+/// Executes commands.
 #[derive(Debug, Default)]
 struct Work {
     tracking: Mutex<Option<Tracking>>,
@@ -123,8 +123,8 @@ impl Work {
     }
 }
 
-/// The kernel checks the privilege for each verdict, so a helper cannot give the queue's socket
-/// away.
+/// Relays packets and verdicts between the queue and a stream. A helper cannot simply hand over the
+/// queue's socket, because the kernel checks privileges on every verdict.
 async fn relay(queue: Queue, mut stream: TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let (input, mut output) = stream.split();
@@ -149,22 +149,22 @@ async fn relay(queue: Queue, mut stream: TcpStream) -> io::Result<()> {
 /// Resolves to a helper's input and output, or to an error message.
 pub type Starting = Pin<Box<dyn Future<Output = Result<ByteStream, String>> + Send>>;
 
-/// Starts helpers: processes in the host's network that may change it, and call [`help`].
+/// Starts helpers: privileged processes in the host's network namespace that call [`help`].
 pub trait Helpers: Debug + Send + Sync {
-    /// Starts one, and gives its input and output. It ends when its input is closed; the end of its
-    /// output says that it is gone.
+    /// Starts a helper and returns its input and output. Closing the input stops the helper, and
+    /// the output closes when it has exited.
     fn start(&self) -> Starting;
 }
 
 /// The process or helper that changes the host's network for the members of this process.
 #[derive(Debug)]
 pub struct Privileged {
-    /// This process may do it itself.
+    /// Whether this process has the privilege itself.
     own: bool,
     work: Work,
     helpers: Option<Box<dyn Helpers>>,
     helper: tokio::sync::Mutex<Option<Helper>>,
-    /// Why there is no helper, as far as one was asked for.
+    /// Why the network cannot be changed, as of the last attempt to start a helper.
     missing: Mutex<Option<String>>,
     /// One member of the process routes the host for all, and the others copy its condition.
     pub(super) holder: tokio::sync::Mutex<()>,
@@ -188,8 +188,8 @@ impl Privileged {
         }
     }
 
-    /// Why neither this process nor a helper can change the host's network, as a sentence; `None`
-    /// where one can.
+    /// Explains why neither this process nor a helper can change the host's network. Returns `None`
+    /// if one of them can.
     pub fn missing(&self) -> Option<String> {
         self.missing
             .lock()
@@ -197,7 +197,7 @@ impl Privileged {
             .clone()
     }
 
-    /// Prepares for changes of the network: starts a helper where it takes one and none runs.
+    /// Prepares to change the network, starting a helper if one is needed and none is running.
     ///
     /// # Errors
     ///
@@ -226,7 +226,7 @@ impl Privileged {
         Ok(())
     }
 
-    /// Lets the helper go, and waits until it is gone.
+    /// Stops the helper and waits for it to exit.
     pub(super) async fn rest(&self) {
         if let Some(Helper { orders, ended }) = self.helper.lock().await.take() {
             drop(orders);
@@ -234,7 +234,7 @@ impl Privileged {
         }
     }
 
-    /// Has an order carried out.
+    /// Executes a command, in this process or through the helper.
     pub(super) async fn carry_out(&self, order: Order) -> io::Result<String> {
         if self.own {
             return self.work.carry_out(order).await;
@@ -275,10 +275,10 @@ fn no_privilege() -> String {
     "it takes root (CAP_NET_ADMIN) to lead containers and this machine to Services and pods by their addresses".into()
 }
 
-/// An order, and the channel for its answer.
+/// A command and the channel for its reply.
 type Asked = (Order, oneshot::Sender<Result<String, String>>);
 
-/// A helper that runs.
+/// A running helper.
 #[derive(Debug)]
 struct Helper {
     orders: mpsc::Sender<Asked>,
@@ -307,12 +307,12 @@ impl Helper {
     }
 }
 
-/// Hands orders to a helper, one after the other, until the queue closes or the helper has ended.
+/// Sends commands to a helper one at a time, until the queue closes or the helper exits.
 async fn ask(mut stream: impl AsyncBufRead + AsyncWrite + Unpin, mut asked: mpsc::Receiver<Asked>) {
     loop {
         let next = tokio::select! {
             next = asked.recv() => next,
-            // Unasked it says nothing: it has ended.
+            // The helper never writes unprompted, so a readable stream means that it has exited.
             _ = stream.fill_buf() => return,
         };
         let Some((order, answer)) = next else { break };
@@ -320,7 +320,8 @@ async fn ask(mut stream: impl AsyncBufRead + AsyncWrite + Unpin, mut asked: mpsc
             send(&mut stream, &order).await?;
             receive::<Result<String, String>>(&mut stream).await
         };
-        // After an answer that did not come in time the next one would be another order's.
+        // Give up on the helper after a timeout. A late reply would be mistaken for the next
+        // command's.
         match timeout(ORDER_WAIT, exchange).await {
             Ok(Ok(Some(result))) => drop(answer.send(result)),
             Ok(Ok(None)) => return,
@@ -331,7 +332,7 @@ async fn ask(mut stream: impl AsyncBufRead + AsyncWrite + Unpin, mut asked: mpsc
         }
     }
     if stream.shutdown().await.is_ok() {
-        // Nothing more is said: this is its end.
+        // No message is expected. The read returns when the helper has exited.
         let _ = receive::<Environment>(&mut stream).await;
     }
 }
@@ -339,7 +340,7 @@ async fn ask(mut stream: impl AsyncBufRead + AsyncWrite + Unpin, mut asked: mpsc
 /// A process's machine, network namespace and privilege. A helper sends this first.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Environment {
-    /// The boot of the kernel.
+    /// The kernel's boot ID.
     boot: String,
     /// The network namespace.
     network: String,
@@ -363,7 +364,7 @@ impl Environment {
         }
     }
 
-    /// Whether a helper can do anything for a process at `other`.
+    /// Checks that a helper in this environment can change the network of a process in `other`.
     fn check(&self, other: &Self) -> Result<(), String> {
         if (&self.boot, &self.network) != (&other.boot, &other.network) {
             return Err("the Engine's network is not this process' own: it is rootless, or on another machine".into());
@@ -376,12 +377,12 @@ impl Environment {
     }
 }
 
-/// Runs a helper. It executes orders until its input ends, it is asked to stop, or it gets no order
-/// for a minute.
+/// Runs a helper. It executes commands until its input closes, it is asked to stop, or it has been
+/// idle for a minute.
 ///
 /// # Errors
 ///
-/// When the input is not a valid order, or the output is closed.
+/// Fails if the input is not a valid command, or if the output is closed.
 pub async fn help(
     input: impl AsyncRead + Unpin,
     mut output: impl AsyncWrite + Unpin,
@@ -395,8 +396,9 @@ pub async fn help(
         let order = tokio::select! {
             received = timeout(SILENCE_MAX, receive(&mut input)) => received.unwrap_or(Ok(None)),
             _ = terminated.recv() => {
-                // The Engine stops, and the process that gave the orders may stop before there is
-                // another helper. If it goes on, its next helper puts everything back.
+                // Docker Engine is stopping, and the parent process may exit before it gets another
+                // helper, so clean up now. If the parent lives on, its next helper restores
+                // everything.
                 made.take_away(&work).await;
                 return Ok(());
             }
@@ -419,7 +421,7 @@ pub async fn help(
     ended
 }
 
-/// The changes that a helper's orders have made.
+/// The changes that a helper has made.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Made {
     table: bool,
@@ -427,7 +429,7 @@ struct Made {
 }
 
 impl Made {
-    /// Remembers an order's changes, whether or not all of it succeeds.
+    /// Records a command's changes, even if it later fails halfway.
     fn follow(&mut self, order: &Order) {
         match order {
             Order::Apply(_) | Order::AddQueueRules => self.table = true,
@@ -441,8 +443,8 @@ impl Made {
         }
     }
 
-    /// Takes it away, unless another process has the host's network by now: then the table is that
-    /// one's.
+    /// Undoes the changes, unless another process has taken over the host's network and now owns
+    /// the table.
     async fn leave(self, work: &Work) {
         if self == Self::default() {
             return;
@@ -460,7 +462,7 @@ impl Made {
         }
     }
 
-    /// Takes it away, whichever process has the host's network.
+    /// Undoes the changes, regardless of which process manages the host's network.
     async fn take_away(self, work: &Work) {
         for order in self
             .routes
@@ -475,7 +477,7 @@ impl Made {
     }
 }
 
-/// Writes a message: JSON on a line.
+/// Writes a message as one line of JSON.
 pub(super) async fn send(
     to: &mut (impl AsyncWrite + Unpin),
     message: &impl Serialize,
@@ -486,7 +488,7 @@ pub(super) async fn send(
     to.flush().await
 }
 
-/// Reads a message; `None` at the end.
+/// Reads a message, or returns `None` at the end of the stream.
 pub(super) async fn receive<T: DeserializeOwned>(
     from: &mut (impl AsyncBufRead + Unpin),
 ) -> io::Result<Option<T>> {
@@ -495,6 +497,7 @@ pub(super) async fn receive<T: DeserializeOwned>(
     match line.split_last() {
         None => Ok(None),
         Some((b'\n', message)) => Ok(Some(serde_json::from_slice(message)?)),
+        // No newline: the stream was cut off, or the message exceeds the limit.
         Some(_) => Err(io::ErrorKind::UnexpectedEof.into()),
     }
 }
@@ -506,7 +509,7 @@ mod tests {
 
     use super::*;
 
-    /// Starts a helper in a task, which may do no more than this process.
+    /// Starts a helper as a task, with only this process's privileges.
     #[derive(Debug)]
     struct InTask;
 

@@ -29,7 +29,7 @@ const PACKET_HEAD: u16 = 1;
 const VERDICT_HEAD: u16 = 2;
 const MARK: u16 = 3;
 const PAYLOAD: u16 = 10;
-/// The longest head of IPv4, and two ports.
+/// Enough for the longest IPv4 header and both TCP ports.
 const COPIED_BYTES: u8 = 64;
 
 /// A SYN that the kernel holds.
@@ -65,7 +65,7 @@ impl Queue {
             &request(MESSAGE_CONFIG, NLM_F_ACK, NUMBER, &config),
         )?;
         socket.set_nonblocking(true)?;
-        // Tokio's type reads and writes any socket of datagrams.
+        // Despite its name, tokio's `UdpSocket` works with any datagram socket.
         UdpSocket::from_std(socket.into()).map(Self)
     }
 
@@ -73,11 +73,12 @@ impl Queue {
         let mut buffer = vec![0; MESSAGE_MAX];
         loop {
             let length = match self.0.recv(&mut buffer).await {
-                // Some packets have passed unchecked.
+                // The socket buffer overflowed, and some packets passed unchecked.
                 Err(error) if error.raw_os_error() == Some(nix::libc::ENOBUFS) => continue,
                 read => read?,
             };
-            // A change of the table empties the queue, and a later verdict then gets an error.
+            // Changing the table flushes the queue, so the kernel may report an error for a late
+            // verdict.
             let Ok(packet) = netlink::attributes(&buffer[..length]) else {
                 continue;
             };
@@ -93,6 +94,7 @@ impl Queue {
     }
 
     pub(super) async fn decide(&self, id: u32, verdict: Verdict) -> io::Result<()> {
+        // A refused SYN is accepted too, but with a mark that redirects it to a closed port.
         let head = [u32::from(verdict != Verdict::Drop), id]
             .map(u32::to_be_bytes)
             .concat();

@@ -29,22 +29,23 @@ use crate::scale_to_zero::is_scaled;
 use crate::services::{Ends, Flow, Flows};
 use crate::{DataPlane, accept, dns};
 
-/// How many connections there are at a time.
+/// The maximum number of concurrent connections.
 const CONNECTIONS_MAX: usize = 8192;
-/// How many questions to the DNS are worked on at a time; more are lost, and clients ask again.
+/// The maximum number of concurrent DNS queries. Further queries are dropped, and clients retry.
 const QUESTIONS_MAX: usize = 1024;
-/// How many handshakes wait for their backend or their client. The listener accepts further ones
-/// before it dials.
+/// The maximum number of pending handshakes. Beyond it, the listener accepts a connection first and
+/// dials afterward.
 const HANDSHAKES_MAX: usize = 512;
 /// How long a backend's connection waits for a client to finish its handshake.
 const HANDSHAKE_WAIT: Duration = Duration::from_secs(5);
 
-/// The unfinished handshakes. The backend answers before the client's `connect` does, so a closed
-/// port refuses it.
+/// The pending handshakes. The backend is dialed before the client's `connect` returns, so the
+/// client sees a closed port as refused.
 #[derive(Default)]
 pub(super) struct Handshakes(Mutex<Backends>);
 
-/// `None` while the dial lasts. The guard ends the wait for the client.
+/// An entry is `None` while the dial is in progress. Dropping the guard stops the wait for the
+/// client.
 type Backends = BTreeMap<Ends, Option<(ByteStream, DropGuard)>>;
 
 impl Handshakes {
@@ -52,7 +53,8 @@ impl Handshakes {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Starts a task that gives the queue its verdicts, until `closed` or the helper's end.
+    /// Starts a task that sends verdicts to the queue, until `closed` is canceled or the helper
+    /// exits.
     pub(super) async fn follow(
         self: Arc<Self>,
         plane: Arc<DataPlane>,
@@ -64,6 +66,7 @@ impl Handshakes {
             .carry_out(Order::RelayQueue(listener.local_addr()?.port()))
             .await?;
         let (mut stream, peer) = timeout(HANDSHAKE_WAIT, listener.accept()).await??;
+        // Any local process could connect to this port, so check that the peer is the relay.
         if peer.to_string() != source {
             return Err(io::Error::other(
                 "another program has connected to the port for the queue",
@@ -98,14 +101,16 @@ impl Handshakes {
         }))
     }
 
-    /// The verdict of a SYN that needs no dial. Any other SYN gets an entry.
+    /// Returns the verdict for a SYN that needs no dial. For any other SYN, adds an entry and
+    /// returns `None`.
     fn begin(&self, plane: &DataPlane, Syn { from, to, .. }: Syn) -> Option<Verdict> {
-        // The start of a pod may take longer than a client waits for its `connect`.
+        // Scaling up from zero may outlast the client's connect timeout, so accept such connections
+        // at once.
         let meant = dialer::meant(plane, from.ip(), to, Protocol::Tcp);
         let may_start = matches!(meant, Meant::Service(port) if is_scaled(plane, &port.service));
         let mut backends = self.backends();
         match backends.get(&(from, to)) {
-            // The client has repeated its SYN.
+            // The client retransmitted its SYN while the dial is in progress.
             Some(None) => Some(Verdict::Drop),
             None if !may_start && backends.len() < HANDSHAKES_MAX => {
                 backends.insert((from, to), None);
@@ -128,6 +133,7 @@ impl Handshakes {
             let _ = verdicts.send((syn.id, Verdict::Refuse)).await;
             return;
         };
+        // Store the backend before releasing the SYN, so that the listener finds it.
         self.backends()
             .insert(ends, Some((backend, taken.clone().drop_guard())));
         let _ = verdicts.send((syn.id, Verdict::Accept)).await;
@@ -137,17 +143,17 @@ impl Handshakes {
     }
 }
 
-/// The sockets that the table leads to.
+/// The sockets that the table redirects to.
 #[derive(Debug)]
 pub(super) struct Sockets {
     connections: TcpListener,
     datagrams: Arc<UdpSocket>,
-    /// It does not listen, so the kernel refuses its clients.
+    /// A bound socket that does not listen, so the kernel refuses connections to it.
     closed: tokio::net::TcpSocket,
 }
 
 impl Sockets {
-    /// At ports that are free.
+    /// Opens the sockets on free ports.
     pub(super) fn open() -> io::Result<Self> {
         let connections = Socket::new(Domain::IPV4, Type::STREAM, None)?;
         connections.set_nonblocking(true)?;
@@ -165,7 +171,7 @@ impl Sockets {
         })
     }
 
-    /// The ports: of connections, of datagrams, of refused connections.
+    /// Returns the TCP port, the UDP port and the closed port.
     pub(super) fn ports(&self) -> io::Result<[u16; 3]> {
         Ok([
             self.connections.local_addr()?,
@@ -206,7 +212,8 @@ fn any(port: u16) -> SocketAddr {
     SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), port)
 }
 
-/// A socket for redirected datagrams. The kernel gives its answers the address that was asked.
+/// Opens a socket for redirected datagrams. The kernel rewrites the source of its replies to the
+/// original destination.
 fn datagram_socket() -> io::Result<UdpSocket> {
     let socket = Socket::new(Domain::IPV4, Type::DGRAM, None)?;
     socket.set_nonblocking(true)?;
@@ -214,7 +221,8 @@ fn datagram_socket() -> io::Result<UdpSocket> {
     UdpSocket::from_std(socket.into())
 }
 
-/// Where a connection was meant to go; `None` for one that was opened to this port itself.
+/// Returns a connection's original destination, or `None` if the client connected to this port
+/// directly.
 fn meant_for(stream: &TcpStream) -> Option<SocketAddr> {
     let original = SockRef::from(stream).original_dst_v4().ok()?.as_socket()?;
     (Some(original) != stream.local_addr().ok()).then_some(original)
@@ -241,7 +249,8 @@ async fn join(
     client: accept::Connection,
     from: SocketAddr,
 ) {
-    // A client that has passed the queue unchecked sees a reset, not an end of the stream.
+    // A client that bypassed the queue is already connected. Send it a reset instead of a clean end
+    // of stream.
     let refuse = |client: &TcpStream| drop(SockRef::from(client).set_linger(Some(Duration::ZERO)));
     let Some(to) = meant_for(client.socket()) else {
         return refuse(client.socket());
@@ -265,7 +274,8 @@ async fn join(
     }
 }
 
-/// Takes datagrams for one address until it is closed; gives the port where.
+/// Serves the datagrams for one destination on a dedicated socket until `closed` is canceled.
+/// Returns the socket's port.
 pub(super) fn know(
     plane: &Arc<DataPlane>,
     to: SocketAddr,
@@ -283,7 +293,7 @@ pub(super) fn know(
     Ok(port)
 }
 
-/// The same for a port of a service.
+/// Forwards the datagrams that arrive on the dedicated socket of a Service port.
 async fn take(
     plane: Arc<DataPlane>,
     socket: Arc<UdpSocket>,
@@ -302,7 +312,7 @@ async fn take(
         };
         let datagram = Bytes::copy_from_slice(&buffer[..length]);
         let ends = (from, to);
-        // The port is open to others, too; only the host and its containers are led here.
+        // Other machines can reach this port too, but only the host and its containers may use it.
         let end = dialer::end_at(&plane, &plane.view(), from.ip());
         if matches!(end, dialer::End::Address(_)) || flows.pass(&ends, &datagram) {
             continue;
@@ -321,12 +331,12 @@ async fn take(
     }
 }
 
-/// Whether this process answers for an address: this port leads nowhere else.
+/// Whether an address belongs to the cluster. This check keeps the port from being an open proxy.
 fn may_enter(plane: &DataPlane, to: IpAddr) -> bool {
     plane.is_in_cluster(to) || !plane.addresses.services(&plane.view(), to).is_empty()
 }
 
-/// Whether a packet is for the DNS: its Service, or port 53 of the host's address among containers.
+/// Whether a destination is the DNS: port 53 of its Service or of a bridge's gateway.
 fn is_dns(plane: &DataPlane, to: SocketAddr) -> bool {
     to.port() == dns::PORT && {
         let view = plane.view();
@@ -352,8 +362,8 @@ async fn receive(
         let Ok((length, from, own)) = received else {
             continue;
         };
-        // Asked each time: a client may send to others from the same port, which is a flow of its
-        // own.
+        // Look this up for every datagram, because a client may use one source port for several
+        // destinations.
         let to = match privileged.original_destination(from, own).await {
             Ok(to) => to,
             Err(error) => {
@@ -395,7 +405,7 @@ async fn receive(
     }
 }
 
-/// One datagram: its length, its sender, and the address of this host that it came to.
+/// Receives a datagram. Returns its length, its sender and the local address that it arrived at.
 fn receive_one(
     socket: &UdpSocket,
     buffer: &mut [u8],

@@ -1,5 +1,5 @@
-//! The rules of the one nftables table, as text for `nft -f`: traffic for the cluster is redirected
-//! to this process. It runs nothing.
+//! Generates the `nft -f` input for Coracle's nftables table, which redirects cluster traffic to
+//! this process. This module does no I/O.
 //!
 //! The rules name nothing outside the table. They redirect only the host and its containers, never
 //! traffic from other machines.
@@ -11,11 +11,12 @@ use super::policy_rules::{self, PodRules};
 use super::queue::{QUEUED, REFUSED};
 use crate::Range;
 
-/// The table that is ours.
+/// The name of Coracle's table.
 pub(crate) const TABLE: &str = "coracle";
-/// Before Docker's own chains.
+/// The priority of the NAT chains, which run before Docker's.
 const NAT: i32 = -105;
-/// Before iptables' table `mangle`, which queues the marked packets.
+/// The priority of the marking chains. They run before iptables' `mangle` table, which queues the
+/// marked packets.
 const MARKING: i32 = -155;
 
 /// The ranges to redirect, and their target ports.
@@ -25,24 +26,25 @@ pub(crate) struct Plan {
     pub(crate) cluster: Vec<Range>,
     /// External addresses of services, each with its ports.
     pub(crate) external: Vec<(Ipv4Addr, u16)>,
-    /// The ranges of containers on this host, whose addresses lead to them without us.
+    /// The ranges of the containers on this host, which are reachable without redirection.
     pub(crate) bridges: Vec<Range>,
-    /// The ranges of containers of other clusters on this host: none of ours, and led nowhere.
+    /// The ranges of other clusters' containers on this host, which are never redirected.
     pub(crate) neighbours: Vec<Range>,
     /// The policies between containers, and between them and the outside.
     pub(crate) rules: Vec<PodRules>,
-    /// The port of this process that takes connections.
+    /// The port on which this process accepts connections.
     pub(crate) tcp: u16,
     /// A port of this process that does not listen.
     pub(crate) closed: u16,
-    /// The port of this process that takes datagrams for any address.
+    /// The port on which this process receives datagrams for any destination.
     pub(crate) udp: u16,
-    /// The addresses and ports whose datagrams have a port of this process of their own.
+    /// The UDP destinations with a dedicated socket, and that socket's port.
     pub(crate) datagrams: Vec<((Ipv4Addr, u16), u16)>,
 }
 
-/// The table, replaced as a whole.
+/// Returns a script that replaces the whole table.
 pub(crate) fn ruleset(plan: &Plan) -> String {
+    // Declare the table first, so that `delete` succeeds even if it did not exist.
     let mut text =
         format!("table inet {TABLE}\ndelete table inet {TABLE}\ntable inet {TABLE} {{\n");
     let cluster = join(&plan.cluster);
@@ -91,10 +93,10 @@ pub(crate) fn ruleset(plan: &Plan) -> String {
         "  map ports {{ type ipv4_addr . inet_service : inet_service;{elements} }}"
     );
 
-    // A source address that does not lead back the way it came is forged.
+    // The reverse path check excludes packets with a spoofed source address.
     let from_container = "ip saddr @bridges fib saddr . iif oif exists";
     let to_own = "meta l4proto udp redirect to :ip daddr . udp dport map @ports";
-    // Containers of one bridge reach each other without us; only their DNS is ours.
+    // Containers on one bridge reach each other directly. Only their DNS traffic is redirected.
     let within = plan
         .bridges
         .iter()
@@ -120,7 +122,7 @@ pub(crate) fn ruleset(plan: &Plan) -> String {
             &format!("{name}_syn"),
             &format!("type filter hook {hook} priority {MARKING}"),
             |text| {
-                // A mark of another program may choose the packet's route.
+                // Leave another program's mark alone, because it may select the packet's route.
                 text.push_str(
                     "    tcp flags & (syn | ack) != syn return\n    meta mark != 0 return\n",
                 );

@@ -14,13 +14,13 @@ use tokio_util::compat::TokioAsyncReadCompatExt as _;
 use super::privileged::{Order, Privileged};
 use crate::traffic::guarded;
 
-/// These ports are above Linux' ephemeral range. A bound port of that range would be lost to all
-/// other programs for a minute.
+/// The number of source ports, all above Linux's ephemeral range. Binding a port in that range
+/// would block it for every other program for a minute.
 const PORTS: u16 = 4_536;
 /// A handshake on a bridge takes microseconds. Silence means that a firewall or the bridge keeps
-/// the answer from the translation.
+/// the reply from being translated back.
 const HANDSHAKE_WAIT: Duration = Duration::from_millis(250);
-/// How long such a pair of a client and a container goes without a translation, and how many pairs
+/// How long a client and container pair skips translation after a timeout, and how many such pairs
 /// the node remembers.
 const SILENT_FOR: Duration = Duration::from_mins(1);
 const SILENT_MAX: usize = 4_096;
@@ -66,8 +66,8 @@ impl SourceNat {
     ///
     /// # Errors
     ///
-    /// `ConnectionRefused` is the container's answer. After any other error, a connection without a
-    /// translation may succeed.
+    /// `ConnectionRefused` comes from the container. After any other error, a connection without
+    /// translation may still succeed.
     pub async fn connect(
         self: Arc<Self>,
         client: Ipv4Addr,
@@ -104,6 +104,7 @@ impl SourceNat {
             silent.insert((client, to), Instant::now());
             return Err(io::ErrorKind::TimedOut.into());
         };
+        // The port returns to the pool only when the stream is dropped.
         Ok(guarded(Box::pin(connected?.compat()), port))
     }
 

@@ -1,4 +1,5 @@
-//! The inputs of the rules, over the view of a store. The rules themselves are tried end to end.
+//! Tests the inputs of the rules against a store's view. End-to-end tests cover the rules
+//! themselves.
 
 use super::*;
 use crate::dialer::tests::World;

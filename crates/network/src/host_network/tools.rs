@@ -1,8 +1,8 @@
 //! The programs that change the host's network: `nft` for the table, `ip` for the routes, and
 //! `iptables-nft` for the queue.
 //!
-//! The programs rather than netlink are used. The kernel takes a whole file of rules or none of it,
-//! and an administrator reads the same text with the same program.
+//! Using these programs instead of netlink has two advantages. The kernel applies a rules file
+//! atomically, and an administrator can read the same text with the same program.
 
 use std::io;
 use std::path::PathBuf;
@@ -16,15 +16,15 @@ use super::queue;
 use super::ruleset::TABLE;
 use crate::Range;
 
-/// The protocol number that our routes have, by which they are told from others' (none of
-/// `/etc/iproute2/rt_protos`).
+/// The protocol number that identifies Coracle's routes. It is not listed in
+/// `/etc/iproute2/rt_protos`.
 const ROUTE_PROTOCOL: &str = "67";
 /// The name prefix of nodes' bridges; their first address follows in eight hexadecimal digits
 /// (`runtime-docker`).
 const BRIDGE: &str = "coracle";
 /// The chains that see the packets of containers, and those of the host.
 const QUEUE_CHAINS: [&str; 2] = ["PREROUTING", "OUTPUT"];
-/// Where system tools are.
+/// The directories of system tools.
 const SYSTEM_FOLDERS: [&str; 2] = ["/usr/sbin", "/sbin"];
 /// The capability to change the network (`CAP_NET_ADMIN` of `capability.h`).
 const CAP_NET_ADMIN: u32 = 12;
@@ -39,7 +39,7 @@ pub(super) fn is_privileged() -> bool {
     bits & (1 << CAP_NET_ADMIN) != 0
 }
 
-/// Where a program is. System tools are often not in a user's path.
+/// Locates a program. System tools are often missing from a user's `PATH`.
 fn find(program: &str) -> PathBuf {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let folders = std::env::split_paths(&path).chain(SYSTEM_FOLDERS.map(PathBuf::from));
@@ -50,8 +50,8 @@ fn find(program: &str) -> PathBuf {
 }
 
 async fn run(program: &str, arguments: &[&str], input: Option<&str>) -> io::Result<String> {
-    // By its path: to look for it in another `PATH` the standard library forks this process, which
-    // is large, instead of spawning.
+    // Pass the full path. To search a different `PATH`, the standard library would fork this large
+    // process instead of spawning.
     let mut command = Command::new(find(program));
     command
         .args(arguments)
@@ -85,7 +85,7 @@ pub(super) async fn apply(rules: &str) -> io::Result<()> {
     run("nft", &["-f", "-"], Some(rules)).await.map(drop)
 }
 
-/// The table as the kernel has it; an error when it is not there.
+/// Lists the table as the kernel has it. Fails if the table does not exist.
 pub(super) async fn listed() -> io::Result<String> {
     run("nft", &["list", "table", "inet", TABLE], None).await
 }
@@ -114,7 +114,7 @@ async fn queue_rule(verb: &str, chain: &str) -> io::Result<String> {
 /// Removes the table and the queue's rules.
 pub(super) async fn remove() -> io::Result<()> {
     for chain in QUEUE_CHAINS {
-        // A rule that stays matches nothing without the table.
+        // Errors are harmless, because a leftover rule matches nothing without the table.
         let _ = queue_rule("--delete", chain).await;
     }
     run("nft", &["delete", "table", "inet", TABLE], None)
@@ -128,7 +128,7 @@ pub(super) async fn add_route(range: Range) -> io::Result<()> {
     change_route("replace", range, &["src", "127.0.0.1"]).await
 }
 
-/// Removes that.
+/// Removes the local route for a range.
 pub(super) async fn remove_route(range: Range) -> io::Result<()> {
     change_route("del", range, &[]).await
 }
@@ -152,7 +152,7 @@ async fn change_route(change: &str, range: Range, more: &[&str]) -> io::Result<(
         .map(drop)
 }
 
-/// The routes of the machine.
+/// Returns the host's IPv4 routes.
 pub(super) async fn routes() -> io::Result<Vec<Value>> {
     let text = run(
         "ip",
@@ -163,7 +163,7 @@ pub(super) async fn routes() -> io::Result<Vec<Value>> {
     serde_json::from_str(&text).map_err(io::Error::from)
 }
 
-/// Whether all ranges are led here.
+/// Whether every range is routed to this host.
 pub(super) fn are_led(routes: &[Value], ranges: &[Range]) -> bool {
     ranges.iter().all(|range| {
         routes
@@ -172,8 +172,8 @@ pub(super) fn are_led(routes: &[Value], ranges: &[Range]) -> bool {
     })
 }
 
-/// A route into one of the ranges that another program made; those of our own containers do not
-/// count.
+/// Finds a route into one of the ranges that another program added. Routes to Coracle's bridges do
+/// not count.
 pub(super) fn foreign_route(
     routes: &[Value],
     ranges: &[Range],
@@ -194,8 +194,8 @@ pub(super) fn foreign_route(
     ))
 }
 
-/// The ranges of bridges on this host that are another cluster's of ours: their names say so, and
-/// all their addresses are behind them.
+/// Returns the ranges of other Coracle clusters' bridges on this host, recognized by their
+/// interface names.
 pub(super) fn neighbours(routes: &[Value], own: &[Range]) -> Vec<Range> {
     let is_bridge = |route: &&Value| {
         let name = route["dev"]
@@ -217,6 +217,7 @@ fn is_ours(route: &Value) -> bool {
 
 fn to(route: &Value) -> Option<Range> {
     let text = route["dst"].as_str()?;
+    // `ip` prints host routes without a prefix length.
     Range::parse(text).or_else(|| Range::parse(&format!("{text}/32")))
 }
 

@@ -27,10 +27,10 @@ const DESTINATION: u16 = 2;
 const PROTOCOL_NUMBER: u16 = 1;
 const SOURCE_PORT: u16 = 2;
 const DESTINATION_PORT: u16 = 3;
-/// How long a new entry waits for its first packet. Afterwards the kernel's own timeouts hold.
+/// How long a new entry waits for its first packet. After that, the kernel's own timeouts apply.
 const UNUSED_SECONDS: u32 = 30;
 
-/// A socket that asks.
+/// A netlink socket for connection tracking requests.
 #[derive(Debug)]
 pub(super) struct Tracking(Socket);
 
@@ -39,7 +39,7 @@ impl Tracking {
         netlink::open().map(Self)
     }
 
-    /// The address that a client meant, whose datagram was redirected to `redirected_to`.
+    /// Returns the original destination of a datagram that was redirected to `redirected_to`.
     pub(super) fn original_destination(
         &self,
         client: SocketAddrV4,
@@ -73,7 +73,8 @@ impl Tracking {
                 &[attribute(NAT_FIRST_ADDRESS, &client.octets())],
             ),
         ];
-        // The kernel keeps the entry of the port's last connection for two minutes.
+        // The kernel keeps the entry of the port's previous connection for two minutes, so delete
+        // it first. An error usually means that there was none.
         let _ = ask(
             &self.0,
             &request(CONNTRACK_DELETE, NLM_F_ACK, 0, &entry[..1]),
@@ -105,7 +106,7 @@ fn tuple(kind: u16, protocol: u8, from: SocketAddrV4, to: SocketAddrV4) -> Vec<u
     )
 }
 
-/// The destination of an entry's first direction.
+/// Returns the destination of an entry's original direction.
 fn original(entry: &[u8]) -> Option<SocketAddr> {
     let tuple = find(entry, TUPLE_ORIGINAL)?;
     let address: [u8; 4] = find(find(tuple, TUPLE_ADDRESSES)?, DESTINATION)?
@@ -121,7 +122,7 @@ fn original(entry: &[u8]) -> Option<SocketAddr> {
 mod tests {
     use super::*;
 
-    /// An answer of the kernel: 10.42.0.2 asked 10.42.1.5:9053.
+    /// A kernel reply for a datagram from 10.42.0.2 to 10.42.1.5:9053.
     fn entry() -> Vec<u8> {
         let from = "10.42.0.2:40000".parse().unwrap();
         let to = "10.42.1.5:9053".parse().unwrap();
@@ -160,7 +161,7 @@ mod tests {
 
     #[test]
     fn a_datagram_that_nobody_redirected_is_not_found() {
-        // Without the privilege it is refused, with it there is no such entry.
+        // The request fails either way: for lack of privilege, or because there is no such entry.
         let tracking = Tracking::open().unwrap();
         let client = "192.0.2.1:1".parse().unwrap();
         let own = "192.0.2.2:2".parse().unwrap();

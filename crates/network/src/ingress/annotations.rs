@@ -1,5 +1,5 @@
-//! The annotations of other Ingress controllers. Coracle honours a few, closes the Ingress for
-//! those that protect, and reports the rest.
+//! The annotations of other Ingress controllers. Coracle honors a few and reports the rest. It does
+//! not serve an Ingress with a security annotation that it cannot enforce.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -9,7 +9,7 @@ use crate::dialer::is_within;
 /// The prefixes of ingress-nginx's annotations. Other controllers use the second one with the same
 /// meaning.
 const NGINX: [&str; 2] = ["nginx.ingress.kubernetes.io", "ingress.kubernetes.io"];
-/// An annotation is a controller's if its prefix has one of these words.
+/// An annotation belongs to an Ingress controller if its prefix contains one of these words.
 const CONTROLLERS: [&str; 18] = [
     "ingress",
     "nginx",
@@ -67,7 +67,7 @@ const PROTECTING: [&str; 33] = [
     "filter",
     "predicate",
 ];
-/// Those that hold for the whole host, also for its other Ingresses.
+/// The security annotations that apply to a whole host, including its other Ingresses.
 const PROTECTING_HOST: [&str; 6] = [
     "auth-tls",
     "server-snippet",
@@ -76,24 +76,24 @@ const PROTECTING_HOST: [&str; 6] = [
     "verify-client",
     "tls.options",
 ];
-/// The address ranges of one annotation.
+/// The maximum number of address ranges in one annotation.
 const RANGES_MAX: usize = 1000;
-/// The annotations that one Event names.
+/// The maximum number of annotations that one Event lists.
 const NAMED_MAX: usize = 10;
 
-/// What an Ingress's annotations mean for its requests.
+/// The effect of an Ingress's annotations on its requests.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Options {
-    /// It asks for something without which it must not be served.
+    /// The Ingress requires something that Coracle cannot provide, so it must not be served.
     pub(crate) is_closed: bool,
-    /// That also holds for the other Ingresses of its hosts.
+    /// The other Ingresses of the same hosts must not be served either.
     pub(crate) closes_hosts: bool,
     /// A client must be in a range of each list.
     allowed: Vec<Vec<String>>,
     denied: Vec<String>,
     pub(crate) needs_https: bool,
-    /// It protects its paths, and ingress-nginx would match them as regular expressions, in any
-    /// case and up to any letter.
+    /// The Ingress restricts access, and ingress-nginx would match its paths as case-insensitive
+    /// regular expressions that may end anywhere.
     pub(super) protects_expressions: bool,
     /// The backends speak HTTP/2.
     pub(crate) is_http2: bool,
@@ -136,6 +136,7 @@ impl Options {
                         Ok(ranges) if name.starts_with("deny") => options.denied.extend(ranges),
                         Ok(ranges) => options.allowed.push(ranges),
                         Err(why) => {
+                            // Fail closed, because ignoring a malformed list could expose the site.
                             options.is_closed = true;
                             faults.push((
                                 "AnnotationInvalid",
@@ -188,7 +189,7 @@ impl Options {
         (options, faults)
     }
 
-    /// Lets no client in.
+    /// Returns options that reject every client.
     pub(super) fn closed() -> Self {
         Self {
             is_closed: true,
@@ -196,19 +197,19 @@ impl Options {
         }
     }
 
-    /// Whether it keeps any client out.
+    /// Whether these options restrict access at all.
     pub(super) fn protects(&self) -> bool {
         self.is_closed || !self.allowed.is_empty() || !self.denied.is_empty()
     }
 
-    /// Whether the address ranges let a client in.
+    /// Whether the address ranges allow a client.
     pub(super) fn admits(&self, client: IpAddr) -> bool {
         let is_in = |ranges: &Vec<String>| ranges.iter().any(|range| is_within(range, client));
         self.allowed.iter().all(is_in) && !is_in(&self.denied)
     }
 }
 
-/// Addresses and CIDR ranges, separated by commas.
+/// Parses a comma-separated list of addresses and CIDR ranges.
 fn ranges(text: &str) -> Result<Vec<String>, String> {
     if text.split(',').count() > RANGES_MAX {
         return Err(format!("it has more than {RANGES_MAX} ranges"));

@@ -1,5 +1,5 @@
-//! Certificates of hosts, out of Secrets: the one that a client asks for by name, or the default
-//! one.
+//! Selects the TLS certificate for the host that a client asks for, from Secrets or else the
+//! default.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, RwLock};
@@ -14,7 +14,7 @@ use super::IngressTls;
 use super::routes::Routes;
 use crate::secrets::certified_key;
 
-/// The certificates by host, as `find` knows hosts.
+/// The certificates by host name, including wildcards.
 #[derive(Debug)]
 pub(super) struct Certificates {
     provider: Arc<CryptoProvider>,
@@ -30,7 +30,7 @@ struct State {
 }
 
 impl Certificates {
-    /// Without any but the default one.
+    /// Starts with only the default certificate.
     pub(super) fn new(tls: IngressTls) -> Self {
         Self {
             provider: tls.provider,
@@ -39,12 +39,12 @@ impl Certificates {
         }
     }
 
-    /// The ciphers that the certificates are used with.
     pub(super) fn provider(&self) -> Arc<CryptoProvider> {
         Arc::clone(&self.provider)
     }
 
-    /// Reads those that the rules name; gives the Secrets that cannot be served, and why.
+    /// Loads the certificates that the routes reference. Returns the unusable Secrets and the
+    /// reasons.
     pub(super) fn follow(&self, view: &View, routes: &Routes) -> Vec<(ObjectKey, String)> {
         let mut state = self
             .state
@@ -57,6 +57,7 @@ impl Certificates {
                 continue;
             };
             let known = state.read.get(secret).or_else(|| before.read.get(secret));
+            // Parse each revision of a Secret only once. Its error is also returned only once.
             let known = known.filter(|(revision, _)| *revision == object.revision());
             let (revision, key) = match known {
                 Some(known) => known.clone(),
@@ -158,8 +159,8 @@ mod tests {
         assert!(certificates.of("www.shop.example").is_some());
     }
 
-    /// A certificate of X.509 version 1 about a public key, in PEM. `openssl x509 -req` made such
-    /// ones before 3.2.
+    /// Builds an X.509 version 1 certificate for a public key, in PEM. `openssl x509 -req` produced
+    /// these before 3.2.
     fn version_1(public_key: &[u8]) -> String {
         let signer = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let model = rcgen::CertificateParams::new(["shop.example".to_owned()])
@@ -185,8 +186,8 @@ mod tests {
             })
         };
         let mut outer = fields(model.der());
-        // The serial number, the algorithm, the issuer, the validity and the subject stay. The
-        // version and the extensions go.
+        // Keep the serial number, algorithm, issuer, validity and subject. Drop the version and the
+        // extensions.
         let mut signed = fields(&outer[0])[1..6].to_vec();
         signed.push(public_key.to_vec());
         outer[0] = sequence(&signed);
@@ -194,8 +195,7 @@ mod tests {
         format!("-----BEGIN CERTIFICATE-----\n{text}\n-----END CERTIFICATE-----\n")
     }
 
-    /// The certificates of an Ingress for `shop.example` with this Secret, and the complaints about
-    /// it.
+    /// Returns the certificates of an Ingress for `shop.example` with this Secret, and any errors.
     fn following(certificate: &str, key: &str) -> (Certificates, String) {
         let data = json!({"tls.crt": encoded(certificate), "tls.key": encoded(key)});
         let view = view_of(&[

@@ -1,5 +1,5 @@
-//! The sockets of Ingresses: HTTP/1.1 and HTTP/2, in the clear and over TLS, with bounds on
-//! untrusted connections.
+//! The Ingress listeners: HTTP/1.1 and HTTP/2, with and without TLS, with limits on untrusted
+//! connections.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -22,21 +22,21 @@ use super::Shared;
 use super::proxy::{Client, Switched};
 use crate::{accept, discard_unread};
 
-/// How many connections each socket has at a time.
+/// The maximum number of concurrent connections per listener.
 const CONNECTIONS_MAX: usize = 4096;
-/// Streams of one HTTP/2 connection.
+/// The maximum number of concurrent streams on an HTTP/2 connection.
 const STREAMS_MAX: u32 = 250;
 /// How long a client may take for its TLS handshake, and for the head of a request.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 const HEAD_TIMEOUT: Duration = Duration::from_secs(30);
 const HEAD_BYTES_MAX: usize = 64 << 10;
-/// How long requests may take to end when the socket is closed.
+/// How long requests in flight may take to finish after the listener closes.
 const END_WAIT: Duration = Duration::from_secs(5);
 
 /// A client's connection. With one type for both kinds, hyper's servers are compiled only once.
 type Stream = Either<accept::Connection, TlsStream<accept::Connection>>;
 
-/// Takes connections until it is closed; with an acceptor over TLS.
+/// Accepts connections until `closed` is canceled, using TLS if there is an acceptor.
 pub(super) async fn serve(
     shared: Arc<Shared>,
     listener: TcpListener,
@@ -85,13 +85,12 @@ async fn requests(
     client: Client,
     closed: &CancellationToken,
 ) {
-    // Requests that switch protocols leave the connection's own task, and hold its place all the
-    // same.
+    // Upgraded requests run in their own tasks, but still count against the connection's slot.
     let switched = Switched {
         running: TaskTracker::new(),
         closed: closed.child_token(),
     };
-    // They also end when the connection loses its place, which drops this future.
+    // They must also stop when the connection loses its slot, which drops this future.
     let _ends_switched = switched.closed.clone().drop_guard();
     let service = service_fn(|request: http::Request<Incoming>| {
         let shared = Arc::clone(shared);

@@ -24,6 +24,7 @@ pub(super) fn normalize(path: &str) -> Option<String> {
             kept.push(segment);
         }
     }
+    // A trailing dot segment leaves a trailing slash: `/a/b/..` becomes `/a/`.
     kept.extend(ends_with_dots.then(String::new));
     // A backend's URL parser would take the segment after two leading slashes for a host.
     let path = format!("/{}", kept.join("/").trim_start_matches('/'));
@@ -39,12 +40,13 @@ pub(super) fn comparable(path: &str) -> Vec<u8> {
     bytes
 }
 
-/// `None` for a `%` without two hexadecimal digits: decoding its neighbours could form a new
-/// escape.
+/// Decodes the escapes of unreserved characters. Returns `None` for a `%` without two hexadecimal
+/// digits, because decoding its neighbors could form a new escape.
 fn decode_unreserved(segment: &str) -> Option<String> {
     let mut parts = segment.split('%');
     let mut decoded = parts.next()?.to_owned();
     for part in parts {
+        // `from_str_radix` accepts a leading `+`, which is not a valid escape.
         let (digits, rest) = part
             .split_at_checked(2)
             .filter(|(digits, _)| !digits.starts_with('+'))?;

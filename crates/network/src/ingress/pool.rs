@@ -1,4 +1,4 @@
-//! The connections to backends, which the requests of all clients share.
+//! A pool of backend connections, shared by the requests of all clients.
 //!
 //! hyper-util's pool chooses by URI and dials by itself. Here the Dialer chooses an endpoint for
 //! each request, and tries the next when one refuses.
@@ -18,16 +18,17 @@ use tokio_util::compat::FuturesAsyncReadCompatExt as _;
 use crate::DataPlane;
 use crate::dialer::{self, Connection, Place, ServicePort};
 
-/// How long a connection waits for its next request.
+/// How long an idle connection is kept.
 const IDLE_MAX: Duration = Duration::from_secs(30);
-/// The same for an HTTP/1.1 request that cannot be repeated. A server may close just as it arrives,
-/// and common servers wait two seconds or more.
+/// The idle limit for reuse by an HTTP/1.1 request that cannot be retried. A server may close the
+/// connection just as the request arrives, and common servers wait at least two seconds before they
+/// do.
 const IDLE_UNREPEATABLE_MAX: Duration = Duration::from_secs(1);
-/// The kept connections to one endpoint, and to all.
+/// The maximum number of pooled connections per endpoint, and in total.
 const KEPT_PER_ENDPOINT_MAX: usize = 64;
 const KEPT_MAX: usize = 1024;
-/// The concurrent requests of one HTTP/2 connection: the least that servers should allow (RFC 9113,
-/// 6.5.2).
+/// The maximum number of concurrent requests on an HTTP/2 connection. Servers should allow at least
+/// this many (RFC 9113, 6.5.2).
 const STREAMS_MAX: usize = 100;
 /// The bytes of an HTTP/2 response that the proxy reads ahead of its client.
 const WINDOW_BYTES: u32 = 256 << 10;
@@ -37,7 +38,6 @@ const PING_AFTER: Duration = Duration::from_mins(6);
 /// How often the pool closes the connections that it no longer needs.
 const SWEEP_PERIOD: Duration = Duration::from_secs(1);
 
-/// The kept connections.
 #[derive(Debug)]
 pub(super) struct Pool {
     plane: Arc<DataPlane>,
@@ -46,7 +46,7 @@ pub(super) struct Pool {
 
 #[derive(Debug, Default)]
 struct State {
-    /// By place, and by whether they speak HTTP/2. The last one had the latest request.
+    /// Keyed by endpoint and by whether the connections use HTTP/2. The newest entry is last.
     kept: BTreeMap<(Place, bool), Vec<Kept>>,
     count: usize,
     is_swept: bool,
@@ -58,7 +58,7 @@ struct Kept {
     since: Instant,
 }
 
-/// The right to send one request on a connection.
+/// Permission to send one request on a connection.
 #[derive(Debug)]
 pub(super) struct Lease {
     sender: Sender,
@@ -75,7 +75,7 @@ enum Sender {
 pub(super) type Stream = Arc<()>;
 
 impl Lease {
-    /// Another lease of an HTTP/2 connection that has room.
+    /// Returns another lease on an HTTP/2 connection, unless it is at its stream limit.
     fn share(&self) -> Option<Self> {
         let Sender::Http2(sender, stream) = &self.sender else {
             return None;
@@ -107,7 +107,7 @@ impl Pool {
         })
     }
 
-    /// A kept connection to a place.
+    /// Takes a pooled connection to an endpoint.
     pub(super) fn take(&self, place: &Place, is_http2: bool, is_repeatable: bool) -> Option<Lease> {
         let state = &mut *self.lock();
         let kept = state.kept.get_mut(&(place.clone(), is_http2))?;
@@ -126,6 +126,7 @@ impl Pool {
         } else {
             IDLE_UNREPEATABLE_MAX
         };
+        // The newest connection is last. If it has been idle too long, so have all the others.
         while let Some(Kept { lease, .. }) = kept.pop_if(|kept| kept.since.elapsed() < idle_max) {
             state.count -= 1;
             if lease.is_usable() {
@@ -135,7 +136,7 @@ impl Pool {
         None
     }
 
-    /// Begins HTTP on a new connection.
+    /// Performs the HTTP handshake on a new connection.
     pub(super) async fn open(
         self: &Arc<Self>,
         stream: ByteStream,
@@ -156,7 +157,8 @@ impl Pool {
             .timer(TokioTimer::new())
             .keep_alive_interval(PING_AFTER)
             .initial_stream_window_size(WINDOW_BYTES)
-            // Each stream has its room, so a slow client stalls no other.
+            // Leave room for every stream's full window, so that a slow client cannot stall the
+            // others.
             .initial_connection_window_size(WINDOW_BYTES * STREAMS_MAX as u32);
         let (sender, driver) = http2_with(settings, stream).await?;
         tokio::spawn(driver);
@@ -164,13 +166,15 @@ impl Pool {
             sender: Sender::Http2(sender, Stream::default()),
             connection,
         };
+        // Other requests can use an HTTP/2 connection right away.
         if let Some(shared) = lease.share() {
             self.keep(shared);
         }
         Ok(lease)
     }
 
-    /// Sends a client's request. An HTTP/1.1 connection returns to the pool after both bodies.
+    /// Sends a client's request. An HTTP/1.1 connection returns to the pool once both bodies are
+    /// complete.
     pub(super) async fn send(
         self: &Arc<Self>,
         mut lease: Lease,
@@ -191,6 +195,7 @@ impl Pool {
             self.keep(lease);
             return Ok((response, None));
         }
+        // A body is still streaming, so wait in the background for the connection to become free.
         let pool = Arc::clone(self);
         crate::task::spawn(async move {
             if let Sender::Http1(sender) = &mut lease.sender
@@ -228,8 +233,8 @@ impl Pool {
         }
     }
 
-    /// Runs while the pool has connections. A server that ends may wait for its idle ones, so those
-    /// close early.
+    /// Closes stale connections while the pool has any. Connections to a terminating pod close
+    /// early, because its server may be waiting for them.
     async fn sweep(self: Arc<Self>) {
         loop {
             let stops = self

@@ -1,5 +1,5 @@
-//! One request on its way to the backend that the rules give it, and its answer back, bodies
-//! streamed both ways.
+//! Proxies one request to the backend that the Ingress rules select, streaming the bodies in both
+//! directions.
 
 use std::net::IpAddr;
 use std::pin::Pin;
@@ -32,43 +32,43 @@ use crate::dialer::{self, Place, Protocol, ServicePort, Taken, Via};
 use crate::traffic::Open;
 use crate::unread::is_grpc;
 
-/// How long a request may make no progress before its answer begins, and after that answer has
-/// ended.
+/// How long a request may make no progress before its response starts, or after its response has
+/// finished.
 const ANSWER_WAIT: Duration = Duration::from_mins(1);
-/// The longest body that the proxy receives before it asks a backend: one frame of HTTP/2.
+/// The largest body that the proxy buffers before it contacts a backend: one HTTP/2 frame.
 const BUFFERED_BYTES_MAX: u64 = 16 << 10;
 /// The values of `appProtocol` that mean HTTP/2 without TLS.
 const HTTP2_PROTOCOLS: [&str; 4] = ["kubernetes.io/h2c", "h2c", "http2", "grpc"];
 
-/// The way from a rule to its backend.
+/// Forwards requests to the backends of Ingress rules.
 #[derive(Debug)]
 pub(super) struct Proxy {
     pub(super) plane: Arc<DataPlane>,
     pub(super) pool: Arc<Pool>,
-    /// Where a redirection to HTTPS leads; `None`: the default port.
+    /// The port for redirects to HTTPS, or `None` for the default port.
     pub(super) https_port: Option<u16>,
 }
 
-/// The client, and how it came.
+/// A client, and the listener that it connected to.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Client {
     pub(super) address: IpAddr,
-    /// The port that it came to.
+    /// The port of the listener.
     pub(super) port: u16,
     pub(super) is_https: bool,
 }
 
-/// The connections of a client that have switched protocols.
+/// A client's upgraded connections.
 #[derive(Clone, Debug)]
 pub(super) struct Switched {
     pub(super) running: TaskTracker,
     pub(super) closed: CancellationToken,
 }
 
-/// Why a request is answered here.
+/// An error response that the proxy generates itself.
 type Refusal = (StatusCode, String);
 
-/// A request's backend, and how to speak to it.
+/// A request's backend, and the protocol to use.
 struct Backend {
     to: ServicePort,
     is_http2: bool,
@@ -76,7 +76,6 @@ struct Backend {
 }
 
 impl Proxy {
-    /// Answers a request.
     pub(super) async fn respond(
         &self,
         routes: &Routes,
@@ -127,6 +126,7 @@ impl Proxy {
         if target.options.needs_https && !client.is_https {
             return self.to_https(name, &path);
         }
+        // The backend must see the same path that the rules matched.
         *request.uri_mut() = path.into();
         let (to, speaks_http2) = service_port(&self.plane, target, client.address)?;
         // After a switch to HTTP/2 the client could ask for any path, and no rule would see it.
@@ -185,8 +185,8 @@ impl Proxy {
         Ok(response)
     }
 
-    /// Gets the backend's answer. If a kept connection fails, a request that is safe to repeat goes
-    /// once more, on a new connection.
+    /// Sends a request and returns the backend's response. If a pooled connection fails, a request
+    /// that is safe to repeat is retried once on a new connection.
     async fn exchange(
         &self,
         backend: &Backend,
@@ -233,7 +233,8 @@ impl Proxy {
                 }
                 Err(error) => error,
             };
-            // hyper cancels only a request that it has not begun to send.
+            // hyper cancels a request only before it starts to send it. A request with a body can
+            // be retried too, provided that `take_back` finds the body unread.
             let spare = spare.filter(|_| is_repeatable || !is_empty || error.is_canceled());
             let again = spare.and_then(|head| Some((head, upload.take_back()?)));
             (head, body) = again.ok_or_else(|| {
@@ -250,7 +251,7 @@ impl Proxy {
 /// Counts a request as open, for its Service, for its HTTP/2 connection and for its upload.
 type Counts = (Open, Option<Stream>, Rest);
 
-/// An answer's body. The request stays open until the body is dropped.
+/// A response body that keeps its request counted as open until it is dropped.
 struct Counted {
     body: HttpBody,
     _open: Counts,
@@ -308,8 +309,8 @@ fn invalid_host() -> Refusal {
     (StatusCode::BAD_REQUEST, "invalid Host header".into())
 }
 
-/// Receives a short body of HTTP/2 whole. A backend might answer before its end, and curl 7.88.1
-/// would lose that answer.
+/// Buffers a short HTTP/2 request body. Otherwise a backend might respond before the upload
+/// finishes, and curl 7.88.1 would lose that response.
 async fn buffer_short(request: &mut Request<HttpBody>) -> Result<(), Refusal> {
     let is_short = matches!(
         request.body().size_hint().exact(),
@@ -344,7 +345,7 @@ async fn buffer_short(request: &mut Request<HttpBody>) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// A request in the protocol of its connection.
+/// Adapts a request to the HTTP version of its connection.
 fn framed(mut head: Parts, body: HttpBody, lease: &Lease) -> Result<Request<HttpBody>, Refusal> {
     if lease.is_http2() {
         let host = head.headers.remove(header::HOST).ok_or_else(invalid_host)?;
@@ -375,8 +376,8 @@ fn normalized(uri: &Uri) -> Option<PathAndQuery> {
     (normalize(uri.path())? + &query).try_into().ok()
 }
 
-/// A host without its port. `None`: it is malformed, so a backend might read another name in it
-/// than the rules do.
+/// Strips the port from a host. Returns `None` for a malformed host, which a backend might parse
+/// differently than the rules do.
 fn name_of(host: &str) -> Option<&str> {
     let end = if host.starts_with('[') {
         host.find(']')? + 1
@@ -390,7 +391,7 @@ fn name_of(host: &str) -> Option<&str> {
     (is_port && !name.contains('@')).then_some(name)
 }
 
-/// The host that is asked for, with the port where one is named.
+/// Returns the requested host, including its port if there is one.
 fn host_of<B>(request: &Request<B>) -> Option<String> {
     let named = request
         .headers()
@@ -444,8 +445,8 @@ fn service_port(
     ))
 }
 
-/// The request as the backend gets it. `X-Forwarded-*` describe the client and its request, and
-/// replace the client's own values.
+/// Prepares a request for the backend. The `X-Forwarded-*` headers replace any that the client
+/// sent, which cannot be trusted.
 fn forwarded<B>(
     request: Request<B>,
     client: Client,
@@ -460,6 +461,7 @@ fn forwarded<B>(
         .unwrap_or_else(|| PathAndQuery::from_static("/"));
     parts.uri = path.into();
     parts.version = Version::HTTP_11;
+    // `TE` is hop-by-hop, but gRPC servers need `TE: trailers`, so restore it.
     let accepts_trailers = accepts_trailers(&parts.headers);
     remove_hop_by_hop(&mut parts.headers);
     if accepts_trailers {

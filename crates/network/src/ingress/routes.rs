@@ -1,5 +1,5 @@
-//! Which backend a request has: the rules of all Ingresses of a view, in the order in which they
-//! count. It opens nothing.
+//! The routing table: the rules of all Ingresses in a view, in order of precedence. This module
+//! does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -84,15 +84,15 @@ struct BackendPort {
     number: Option<u16>,
 }
 
-/// Where a request goes.
+/// The backend of a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Target {
-    /// The Ingress that names it.
+    /// The Ingress that declares this backend.
     ingress: ObjectKey,
     pub(crate) options: Arc<Options>,
-    /// The service; `None` where the backend is no service, and cannot be served.
+    /// The Service, or `None` for a resource backend, which cannot be served.
     pub(crate) service: Option<ObjectKey>,
-    /// Its port, by number or name.
+    /// The Service port's number or name.
     pub(crate) port: String,
 }
 
@@ -104,7 +104,7 @@ struct Route {
     target: Target,
 }
 
-/// A fault of an Ingress.
+/// A problem with an Ingress, which is reported as an Event.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Fault {
     pub(crate) ingress: ObjectKey,
@@ -113,13 +113,13 @@ pub(crate) struct Fault {
     pub(crate) message: String,
 }
 
-/// The rules.
+/// The rules of all served Ingresses.
 #[derive(Debug, Default)]
 pub(crate) struct Routes {
-    /// By host, the wildcards with their star; the rules of an empty one are for all.
+    /// The rules by host. Wildcards keep their `*`, and the empty host matches every host.
     hosts: BTreeMap<String, Vec<Route>>,
-    /// The default backends, by the hosts of their Ingresses. The empty host has that of an Ingress
-    /// for all hosts.
+    /// The default backends, keyed by the hosts of their Ingresses. An Ingress for all hosts uses
+    /// the empty key.
     defaults: BTreeMap<String, Target>,
     /// The oldest default backend, for the hosts that no Ingress names.
     fallback: Option<Target>,
@@ -132,7 +132,6 @@ pub(crate) struct Routes {
     pub(crate) secrets: BTreeMap<String, ObjectKey>,
     /// The Ingresses that are served.
     pub(crate) ingresses: Vec<ObjectKey>,
-    /// The faults of the Ingresses.
     pub(crate) faults: BTreeSet<Fault>,
 }
 
@@ -163,7 +162,8 @@ impl Routes {
         }
         routes.report_repeated_paths(view);
         for host in routes.hosts.values_mut() {
-            // Exact paths first, then the longest; of equal ones the first that came.
+            // Exact paths first, then the longest. The sort is stable, so the older rule wins a
+            // tie.
             host.sort_by_key(|route| {
                 (
                     std::cmp::Reverse(route.is_exact),
@@ -234,7 +234,7 @@ impl Routes {
                 .filter_map(|rule| rule.http.as_ref()?.paths.as_ref())
                 .flatten()
         };
-        // The root means every path either way.
+        // `/` matches every path, whether as a prefix or as a regular expression.
         let is_partial = paths().any(|rule| rule.path.as_deref().is_some_and(|path| path != "/"));
         let mut closes_hosts = options.closes_hosts || options.protects_expressions && is_partial;
         for rule in
@@ -250,7 +250,8 @@ impl Routes {
                     "path {path:?} is taken as a prefix, letter by letter: there are no regular expressions here"
                 );
                 more_faults.push(("PathIsNoExpression", message));
-                // The paths that it means would go to the host's open rules.
+                // Otherwise, the paths that it should protect would fall through to the host's
+                // unprotected rules.
                 closes_hosts |= options.protects();
             }
         }
@@ -319,7 +320,7 @@ impl Routes {
                 .map(|route| &mut route.target);
             for target in routes.chain(self.defaults.get_mut(host)) {
                 target.options = Arc::new(Options::closed());
-                // The user may not see another namespace.
+                // Do not reveal the names of Ingresses in other namespaces.
                 let is_near = cause.namespace == target.ingress.namespace;
                 let who = if is_near {
                     format!("Ingress {:?}", cause.name)
@@ -351,7 +352,8 @@ impl Routes {
     fn report_repeated_paths(&mut self, view: &View) {
         for (host, routes) in &self.hosts {
             let mut first = BTreeMap::new();
-            // A namespace gets no request for another's host, so its rule hides nothing there.
+            // A namespace gets no requests for a host that another one owns, so its rules hide
+            // nothing there.
             for route in routes
                 .iter()
                 .filter(|route| self.owners.allows(host, &route.target.ingress.namespace))
@@ -424,8 +426,8 @@ impl Routes {
         }
     }
 
-    /// Blames the Ingresses whose Secrets cannot be served, and those that ask for TLS where the
-    /// member has no port for it.
+    /// Records faults for Ingresses with unusable Secrets, and for those that ask for TLS when the
+    /// member has no HTTPS port.
     pub(crate) fn blame(
         &mut self,
         view: &View,
@@ -459,8 +461,8 @@ impl Routes {
         }
     }
 
-    /// The backend for a host and a normalized path. Only its owner's Ingresses count for a host,
-    /// also among wildcards and defaults.
+    /// Finds the backend for a host and a normalized path. Only Ingresses in the namespace that
+    /// owns the host count, even for wildcards and default backends.
     pub(crate) fn find(&self, host: &str, path: &str) -> Option<&Target> {
         let host = host.trim_end_matches('.').to_lowercase();
         let path = comparable(path);
@@ -488,6 +490,7 @@ impl Routes {
         });
         let is_free = || names().all(|name| name.is_empty() || !self.hosts.contains_key(name));
         let defaults = names().filter_map(|name| self.defaults.get(name));
+        // In order of precedence: matching rules, default backends, and the fallback.
         let mut targets = routes
             .map(|route| &route.target)
             .chain(defaults)
@@ -498,7 +501,7 @@ impl Routes {
 }
 
 impl Route {
-    /// Whether a path is meant: exactly, or element by element.
+    /// Whether a path matches, either exactly or as a prefix of whole segments.
     fn is_met(&self, path: &[u8]) -> bool {
         if self.is_exact {
             return path == self.path;
@@ -509,7 +512,7 @@ impl Route {
     }
 }
 
-/// A rule's host in a message.
+/// Formats a rule's host for a message.
 fn describe(host: &str) -> String {
     if host.is_empty() {
         "all hosts".into()

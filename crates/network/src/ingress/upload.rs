@@ -1,5 +1,5 @@
-//! A request's body on its way to a backend. The proxy watches its progress, and takes it back if a
-//! stale connection has not read it.
+//! Wraps a request body so that the proxy can track its progress, and reclaim it if a stale
+//! connection never read it.
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -17,10 +17,10 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 pub(super) struct Upload(Arc<Mutex<State>>);
 
 struct State {
-    /// `None` after the proxy has taken it back or ended it.
+    /// `None` after the proxy has reclaimed or aborted the body.
     body: Option<HttpBody>,
     is_begun: bool,
-    /// When the backend last took a frame, or else the start.
+    /// When the backend last read a frame, or else when the upload started.
     progress: Instant,
     /// Wakes the backend's connection while it waits for a frame.
     reader: Option<Waker>,
@@ -36,7 +36,7 @@ impl Upload {
         })))
     }
 
-    /// The whole body; `None` once the backend has asked for a part.
+    /// Reclaims the body, unless the backend has started to read it.
     pub(super) fn take_back(&self) -> Option<HttpBody> {
         let mut state = self.lock();
         if state.is_begun {
@@ -46,7 +46,7 @@ impl Upload {
         }
     }
 
-    /// Waits for `answer`; `None` once the body has made no progress for `silence`.
+    /// Waits for `answer`. Returns `None` if the body makes no progress for `silence`.
     pub(super) async fn while_moving<F: Future>(
         &self,
         silence: Duration,
@@ -63,8 +63,8 @@ impl Upload {
         }
     }
 
-    /// A guard for the answer's body. After its drop, the upload ends once it has made no progress
-    /// for `silence`.
+    /// Returns a guard to attach to the response body. Once it is dropped, the upload is aborted if
+    /// it stalls for `silence`.
     pub(super) fn into_rest(self, silence: Duration) -> Rest {
         Rest {
             upload: Arc::downgrade(&self.0),
@@ -77,7 +77,7 @@ impl Upload {
     }
 }
 
-/// The part of an upload that outlasts its answer. A backend may wait for it without a time limit,
+/// Times out an upload that outlasts its response. Otherwise a backend could wait for it forever,
 /// and the client would keep its connection.
 pub(super) struct Rest {
     /// Weak, because the client's connection must learn when the backend drops the body.
@@ -94,6 +94,7 @@ impl Drop for Rest {
         {
             return;
         }
+        // `drop` may run outside a runtime, where spawning would panic.
         let Ok(handle) = Handle::try_current() else {
             return;
         };

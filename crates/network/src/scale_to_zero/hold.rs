@@ -21,13 +21,13 @@ const HELD_PER_SERVICE_MAX: usize = 1024;
 const HELD_PER_NAMESPACE_MAX: usize = 2048;
 const HELD_MAX: usize = 4096;
 
-/// The part of scale to zero in one attempt to connect.
+/// The scale-to-zero state of one connection attempt.
 #[derive(Debug)]
 pub(crate) struct Hold<'a> {
     plane: &'a DataPlane,
     service: &'a ObjectKey,
     seen: [Revision; 3],
-    /// Set from the first wait on. The connection then counts as held.
+    /// Set by the first wait, after which the connection counts as held.
     deadline: Option<Instant>,
     /// Whether the Service selects an annotated Deployment.
     pub(crate) is_scaled: bool,
@@ -60,8 +60,8 @@ impl<'a> Hold<'a> {
         }
     }
 
-    /// Starts the Service's stopped Deployments. Gives the view in which the caller looks for
-    /// endpoints.
+    /// Starts the Service's stopped Deployments. Returns the view in which the caller should look
+    /// for endpoints.
     pub(crate) fn demand(&mut self) -> View {
         let view = self.plane.view();
         self.seen = last_changes(&view);
@@ -84,6 +84,8 @@ impl<'a> Hold<'a> {
         let mut views = self.plane.views.clone();
         let changed = views.wait_for(|view| last_changes(view) != self.seen);
         match tokio::time::timeout_at(deadline, changed).await {
+            // Check the deadline here too, or a steady stream of changes could hold the connection
+            // forever.
             Ok(Ok(_)) if Instant::now() < deadline => Ok(()),
             Ok(Err(_)) => Err(OpenError::other("the cluster has stopped")),
             _ => Err(self.refused(&format!("no pod became ready within {HOLD_MAX:?}"))),

@@ -1,5 +1,5 @@
-//! The annotated Deployments, and the Services that lead to them. Every connection asks here, so
-//! only changes are read.
+//! Indexes the Deployments that scale to zero, and the Services that select them. Every connection
+//! consults the index, so it updates incrementally.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,7 +16,7 @@ pub(super) struct Index {
     deployments_seen: Option<Revision>,
     services_seen: Option<Revision>,
     deployments: BTreeMap<ObjectKey, Arc<Scaled>>,
-    /// The answers of [`Self::behind`], for existing Services.
+    /// The cached results of [`Self::behind`], for existing Services only.
     answers: BTreeMap<ObjectKey, Vec<Arc<Scaled>>>,
 }
 
@@ -60,6 +60,8 @@ impl Index {
                     .into_iter()
                     .filter_map(|one| Some(one.new.or(one.old)?.key().clone()))
                     .collect(),
+                // Without a change history, recheck every Deployment, including indexed ones that
+                // may have been deleted.
                 None => view
                     .list(&DEPLOYMENTS, None)
                     .map(|one| one.key())

@@ -1,5 +1,5 @@
-//! Datagrams to services: each client of a port has a flow of its own to an endpoint, until neither
-//! has said anything for a while.
+//! Forwards UDP to Services. Each client of a port has its own flow to an endpoint, which expires
+//! when both sides are idle.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -19,10 +19,9 @@ use super::{Behind, door};
 use crate::DataPlane;
 use crate::dialer::{self, DATAGRAM_MAX, Endpoint, Meant, Protocol, read_datagram, write_datagram};
 
-/// How many flows one port has at a time; datagrams of clients beyond are lost, as on a full
-/// network.
+/// The maximum number of concurrent flows per port. Datagrams from further clients are dropped.
 const FLOWS_MAX: usize = 4096;
-/// How many datagrams of a client wait for its endpoint; more are lost.
+/// The maximum number of queued datagrams per flow. Further datagrams are dropped.
 const WAITING_MAX: usize = 64;
 /// A flow ends after this idle time, like a UDP stream in Linux's connection tracking.
 const IDLE_MAX: Duration = Duration::from_mins(2);
@@ -34,17 +33,17 @@ pub type Ends = (SocketAddr, SocketAddr);
 #[derive(Clone, Debug, Default)]
 pub struct Flows(Arc<Mutex<BTreeMap<Ends, mpsc::Sender<Bytes>>>>);
 
-/// A flow that begins.
+/// The parameters of a new flow.
 #[derive(Debug)]
 pub(crate) struct Flow {
     pub(crate) ends: Ends,
     pub(crate) to: Meant,
-    /// Where answers are sent from.
+    /// The socket that sends the replies.
     pub(crate) socket: Arc<UdpSocket>,
 }
 
 impl Flows {
-    /// Gives a datagram to its flow; false where there is none yet.
+    /// Passes a datagram to its flow. Returns `false` if there is no such flow.
     pub(crate) fn pass(&self, ends: &Ends, datagram: &Bytes) -> bool {
         let flows = self
             .0
@@ -79,9 +78,8 @@ impl Flows {
         self.begin_by(way, ends, socket, first, closed);
     }
 
-    /// Begins a flow with its first datagram, by a way that is being opened. The flow ends with
-    /// `closed`, and with the future that comes with the way: it completes when the way leads
-    /// nowhere any more.
+    /// Starts a flow with its first datagram. `way` opens the stream, and also yields a future that
+    /// completes when the destination is gone. The flow stops then, or when `closed` is canceled.
     pub fn begin_by<Gone: Future<Output = ()> + Send + 'static>(
         &self,
         way: impl Future<Output = Result<(ByteStream, Gone), OpenError>> + Send + 'static,
@@ -133,6 +131,8 @@ async fn carry(
 ) -> io::Result<()> {
     let (mut answers, mut endpoint) = tokio::io::split(stream.compat());
     let (read, mut answered) = mpsc::channel(WAITING_MAX);
+    // `read_datagram` is not cancel-safe, so it runs in its own loop instead of the `select!`
+    // below.
     let reading = async {
         loop {
             let datagram = read_datagram(&mut answers).await?;
@@ -163,8 +163,8 @@ async fn carry(
     }
 }
 
-/// Waits until an endpoint takes no more datagrams of a service: the next one begins a flow to
-/// another.
+/// Waits until an endpoint stops receiving a Service's datagrams. The client's next datagram then
+/// starts a flow to another endpoint.
 async fn taken_away(plane: &DataPlane, to: &Meant, endpoint: Option<&Endpoint>) {
     let mut views = plane.views.clone();
     let mut seen = views.borrow().last_change(&ENDPOINT_SLICES);
@@ -179,8 +179,8 @@ async fn taken_away(plane: &DataPlane, to: &Meant, endpoint: Option<&Endpoint>) 
     }
 }
 
-/// Gives each datagram that comes to a socket to its flow, and one without a flow to `begin`, until
-/// `closed` is cancelled.
+/// Passes each datagram on a socket to its flow, or to `begin` if it has none, until `closed` is
+/// canceled.
 pub async fn receive(
     socket: &UdpSocket,
     flows: &Flows,
@@ -194,7 +194,7 @@ pub async fn receive(
             received = socket.recv_from(&mut buffer) => received,
             () = closed.cancelled() => return,
         };
-        // An answer that a client refused comes back as an error; the port ignores it.
+        // A client's rejection of an earlier reply shows up here as an error. Ignore it.
         let Ok((length, client)) = received else {
             continue;
         };
@@ -205,7 +205,7 @@ pub async fn receive(
     }
 }
 
-/// Takes datagrams at an open port until it is closed.
+/// Serves a Service's UDP port until `closed` is canceled.
 pub(super) async fn serve(
     plane: Arc<DataPlane>,
     socket: UdpSocket,

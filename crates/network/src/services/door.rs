@@ -12,11 +12,11 @@ use crate::DataPlane;
 use crate::accept::{self, Connection};
 use crate::dialer::{self, Protocol, ServicePort, Via};
 
-/// How many connections one port has at a time. Each holds a socket and the
-/// buffers of both its ways.
+/// The maximum number of concurrent connections per port. Each holds a socket and a buffer for each
+/// direction.
 const CONNECTIONS_MAX: usize = 1024;
 
-/// The port that a client of an open port means.
+/// Returns the Service port that a client of a listener connects to.
 pub(super) fn target(
     plane: &DataPlane,
     behind: &Behind,
@@ -33,7 +33,7 @@ pub(super) fn target(
     }
 }
 
-/// Whether a client may come in.
+/// Whether the Service's source ranges allow a client.
 pub(super) fn admits(behind: &Behind, client: IpAddr) -> bool {
     behind.sources.is_empty()
         || behind
@@ -42,7 +42,7 @@ pub(super) fn admits(behind: &Behind, client: IpAddr) -> bool {
             .any(|range| dialer::is_within(range.trim(), client))
 }
 
-/// Takes connections until it is closed.
+/// Accepts connections until `closed` is canceled.
 pub(super) async fn accept(
     plane: Arc<DataPlane>,
     listener: TcpListener,
@@ -64,7 +64,7 @@ pub(super) async fn accept(
     accept::connections(&listener, CONNECTIONS_MAX, &closed, serve).await;
 }
 
-/// Joins a client to an endpoint until both have ended; each way ends by itself.
+/// Connects a client to an endpoint until both directions have closed.
 pub(crate) async fn join(plane: &Arc<DataPlane>, client: Connection, to: ServicePort) {
     let _ = client.socket().set_nodelay(true);
     let service = to.service.clone();

@@ -1,5 +1,5 @@
-//! The health check node port of a service whose external traffic stays on the node. A load
-//! balancer asks there whether to send traffic to this node.
+//! The health check node port of a Service with `externalTrafficPolicy: Local`. Load balancers
+//! probe it to decide whether to send traffic to this node.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,12 +18,12 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{DataPlane, accept, dialer};
 
-/// How many load balancers ask at a time.
+/// The maximum number of concurrent connections.
 const CONNECTIONS_MAX: usize = 64;
-/// How long a load balancer may take to ask.
+/// How long a load balancer may take to send its request.
 const HEAD_WAIT: Duration = Duration::from_secs(10);
 
-/// Answers until it is closed.
+/// Serves health checks until `closed` is canceled.
 pub(super) async fn serve(
     plane: Arc<DataPlane>,
     listener: TcpListener,
@@ -49,8 +49,8 @@ pub(super) async fn serve(
     accept::connections(&listener, CONNECTIONS_MAX, &closed, serve).await;
 }
 
-/// 200 where the service has a ready endpoint on this node, 503 where it has none, with the fields
-/// that kube-proxy gives.
+/// Responds with 200 if the Service has a ready endpoint on this node, and 503 otherwise. The
+/// fields match kube-proxy's.
 fn answer(plane: &DataPlane, service: &ObjectKey) -> Response<Full<Bytes>> {
     let count = dialer::ready_on(&plane.view(), service, &plane.node);
     let body = json!({

@@ -1,5 +1,5 @@
-//! A client's socket that moves to the async runtime that serves it. That runtime then hears of the
-//! socket's news itself, so that no request wakes a thread of another runtime.
+//! A client socket that migrates to the tokio runtime that serves it. That runtime then receives
+//! the socket's I/O events directly, so a request never wakes another runtime's thread.
 
 use std::io;
 use std::pin::Pin;
@@ -11,10 +11,10 @@ use tokio_util::compat::{Compat, TokioAsyncReadCompatExt as _};
 
 use crate::accept::Connection;
 
-/// The socket of a client that was accepted.
+/// An accepted client socket.
 #[derive(Debug)]
 pub struct Socket {
-    /// `None`: it was lost on its way.
+    /// `None` if moving the socket to another runtime failed.
     stream: Option<Compat<Connection>>,
     home: Id,
 }
@@ -35,7 +35,7 @@ impl Socket {
             .ok_or_else(|| io::ErrorKind::NotConnected.into())
     }
 
-    /// The same, known to the async runtime that this is called in.
+    /// Returns the stream, after moving it to the current runtime if necessary.
     fn stream_here(&mut self) -> io::Result<Pin<&mut Compat<Connection>>> {
         let here = Handle::current().id();
         if self.home != here

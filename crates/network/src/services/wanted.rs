@@ -1,5 +1,5 @@
-//! Which ports the Services of a view want open on this machine, and the target of each. It opens
-//! none.
+//! Computes which host ports the Services in a view need, and the target of each. This module does
+//! no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -25,7 +25,7 @@ pub(super) struct Door {
 pub(super) enum Purpose {
     /// A service's node port: the allocator gives each to one service only.
     NodePort,
-    /// It tells load balancers whether the node has endpoints of a service with the policy Local.
+    /// A health check port, which tells load balancers whether the node has local endpoints.
     Health,
     /// A service of type LoadBalancer.
     LoadBalancer,
@@ -52,26 +52,26 @@ pub(super) struct Behind {
     /// The service's port.
     pub(super) port: u16,
     pub(super) purpose: Purpose,
-    /// From where clients may come; empty: from anywhere.
+    /// The allowed source ranges. An empty list allows every client.
     pub(super) sources: Arc<[String]>,
 }
 
-/// The open ports that are wanted, and those that a service does not get because another has them.
+/// The ports to open, and those that Services cannot have.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Wanted {
     pub(super) doors: BTreeMap<Door, Behind>,
-    /// The port, the service that does not get it, and the service that has it. `None`: the port is
-    /// reserved.
+    /// Each conflict's port, the losing Service and the port's owner. The owner is `None` for a
+    /// reserved port.
     pub(super) clashes: Vec<(Door, Behind, Option<ObjectKey>)>,
-    /// The services that do not get all their ports, because the machine has no room for more.
+    /// The Services that lack some of their ports because of the machine's port limit.
     pub(super) crowded_out: BTreeSet<ObjectKey>,
 }
 
 impl Wanted {
-    /// Replaces some wildcard ports by a port on each of the machine's addresses.
+    /// Replaces wildcard ports for UDP and port 53 with a port on each of the machine's addresses.
     ///
-    /// A wildcard socket answers a datagram from any address. It also cannot share port 53 with the
-    /// machine's resolver.
+    /// A wildcard socket may reply to a datagram from the wrong address. It also cannot share port
+    /// 53 with the machine's resolver.
     pub(super) fn on_each_address(mut self, own: &BTreeSet<IpAddr>, room: usize) -> Self {
         let splits = |door: &Door, _: &mut Behind| {
             door.address.is_unspecified()
@@ -112,7 +112,8 @@ pub(super) fn wanted(
         let Some(service) = view.decode::<Service>(object) else {
             continue;
         };
-        // Between two Services of the same second, the one with a balancer's address wins.
+        // Timestamps are in whole seconds. On a tie, prefer the Service that already has a load
+        // balancer address.
         let age = (
             object.metadata().creation_timestamp,
             !service.is_balanced(),
@@ -125,7 +126,7 @@ pub(super) fn wanted(
                 .map(|(door, behind)| ((behind.purpose, age.clone()), door, behind)),
         );
     }
-    // Ports that were given by number come first; the others go to the oldest service.
+    // Allocated node ports take precedence. The other ports go to the oldest Service.
     wishes.sort_by(|(a, ..), (b, ..)| a.cmp(b));
     let mut wanted = Wanted::default();
     for (_, door, behind) in wishes {
@@ -177,6 +178,7 @@ fn wishes_of(
             },
         ));
     };
+    // A `loadBalancerClass` hands the Service to another implementation.
     let is_balanced = spec.kind == "LoadBalancer" && spec.load_balancer_class.is_none();
     for port in spec.ports.iter().flatten() {
         let (Some(number), Some(protocol)) = (port.port, port.protocol()) else {
@@ -189,7 +191,7 @@ fn wishes_of(
             wish(address, number, protocol, number, Purpose::LoadBalancer);
         }
         for &external in &externals {
-            // Where node ports are for this machine alone, so are these.
+            // If node ports are restricted to one address, external IPs are restricted to it too.
             if own.contains(external) && (address.is_unspecified() || address == *external) {
                 wish(
                     *external,

@@ -1,7 +1,8 @@
-//! Port-forwards: connections of a client's machine, carried to ports of a pod.
+//! Port forwarding, which tunnels connections from a client's machine to a pod's ports.
 //!
-//! Three transports lead here. kubectl speaks SPDY/3.1, from 1.31 on inside a WebSocket. Other
-//! clients (kube-rs, Python) use numbered WebSocket channels and name the ports in the query.
+//! There are three transports. kubectl speaks SPDY/3.1, either directly or, since 1.31, inside a
+//! WebSocket. Other clients (kube-rs, Python) use numbered WebSocket channels and list the ports in
+//! the query.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -27,7 +28,7 @@ use crate::DataPlane;
 use crate::dialer::{self, PodPort, Protocol};
 
 const SPDY_IN_WEBSOCKET: &str = "SPDY/3.1+portforward.k8s.io";
-/// The WebSocket subprotocols; a client that names nothing speaks the second.
+/// The WebSocket subprotocols. A client that requests none gets the second.
 const WEBSOCKET_PROTOCOLS: [&str; 4] = [
     SPDY_IN_WEBSOCKET,
     "v4.channel.k8s.io",
@@ -36,9 +37,10 @@ const WEBSOCKET_PROTOCOLS: [&str; 4] = [
 ];
 /// The stream protocol of a SPDY session.
 const STREAM_PROTOCOL: &str = "portforward.k8s.io";
-/// How many connections one session carries at a time.
+/// The maximum number of concurrent connections in a session.
 const CONNECTIONS_MAX: usize = 512;
-/// How many ports the channels of a session have room for: two channels each, numbered by a byte.
+/// The maximum number of ports in a channel session. Each port needs two channels, and a channel
+/// number is one byte.
 const PORTS_MAX: usize = 128;
 
 /// The pod whose ports are forwarded.
@@ -50,17 +52,16 @@ pub struct Target {
     pub node: String,
     /// The pod's name, for messages.
     pub name: String,
-    /// The pod.
     pub uid: Uid,
     /// Dropped when the session ends.
     pub permit: StreamPermit,
 }
 
-/// Opens a session in the way that the client asks for. `ports` are those that the query names.
+/// Opens a session over the transport that the client requests. `ports` comes from the query.
 ///
 /// # Errors
 ///
-/// When the request is no upgrade, or asks for a protocol that is not spoken here.
+/// Fails if the request is not an upgrade, or asks for an unsupported protocol.
 pub fn respond(
     target: Target,
     ports: Vec<u16>,
@@ -108,13 +109,13 @@ struct Request {
     error: Option<u32>,
 }
 
-/// A connection that is carried.
+/// A forwarded connection.
 #[derive(Debug)]
 struct Connection {
-    /// To the pod; `None` when the client has closed its side.
+    /// Sends data to the pod. `None` once the client has closed its side.
     pieces: Option<mpsc::Sender<Bytes>>,
     task: Option<AbortHandle>,
-    /// Where the pieces come out, until there is a task that takes them.
+    /// The receiving half, kept here until the connection's task starts.
     waiting: Option<mpsc::Receiver<Bytes>>,
 }
 
@@ -123,11 +124,11 @@ struct Session {
     target: Arc<Target>,
     outgoing: Outgoing,
     encoder: Encoder,
-    /// Requests of which one stream is still to come, by the client's id.
+    /// The requests that are still waiting for their second stream, by request ID.
     requests: BTreeMap<String, Request>,
-    /// By the id of the data stream.
+    /// The connections by the ID of their data stream.
     connections: BTreeMap<u32, Connection>,
-    /// Each ends with the id of its data stream.
+    /// Each task returns the ID of its data stream.
     tasks: JoinSet<u32>,
 }
 
@@ -145,7 +146,7 @@ impl Session {
         }
     }
 
-    /// Runs until the client leaves; its connections end with it.
+    /// Runs until the client disconnects, which also closes its forwarded connections.
     async fn run(mut self, mut incoming: impl Stream<Item = Bytes> + Unpin) {
         let mut decoder = Decoder::default();
         loop {
@@ -169,7 +170,7 @@ impl Session {
         }
     }
 
-    /// Takes a frame; `None` when the client is gone.
+    /// Handles a frame. Returns `None` if the client has disconnected.
     async fn take(&mut self, frame: Frame) -> Option<()> {
         match frame {
             Frame::SynStream {
@@ -180,7 +181,7 @@ impl Session {
             Frame::Data { stream, fin, bytes } => {
                 if let Some(connection) = self.connections.get_mut(&stream) {
                     if let Some(pieces) = connection.pieces.as_ref().filter(|_| !bytes.is_empty()) {
-                        // A pod that is gone reads nothing more; the connection's task tells.
+                        // If the pod is gone, the connection's task reports that.
                         let _ = pieces.send(bytes).await;
                     }
                     if fin {
@@ -252,6 +253,7 @@ impl Session {
         } else {
             request.error = Some(stream);
         }
+        // Forwarding starts once the client has opened both streams, in either order.
         if let Request {
             port,
             data: Some(data),
@@ -265,7 +267,7 @@ impl Session {
     }
 
     fn carry(&mut self, port: u16, data: u32, error: u32) {
-        // The client may have given it up before it was whole.
+        // The client may have reset the data stream before it opened the error stream.
         let Some(connection) = self.connections.get_mut(&data) else {
             return;
         };
@@ -308,7 +310,7 @@ impl Target {
     }
 }
 
-/// Carries one connection until both ways have ended, or the pod closes its way.
+/// Forwards one connection until both directions have closed, or the pod closes its side.
 async fn carry(
     target: &Target,
     port: u16,
@@ -361,7 +363,7 @@ async fn channels(
     for (index, port) in ports.into_iter().enumerate() {
         let data = index as u8 * 2;
         let error = index as u8 * 2 + 1;
-        // Each channel begins with its port.
+        // The protocol starts each channel with its port number, in little-endian order.
         for channel in [data, error] {
             let _ = outgoing.send(message(channel, &port.to_le_bytes())).await;
         }
@@ -391,6 +393,7 @@ async fn channels(
                     continue;
                 }
                 let channel = usize::from(piece.split_to(1)[0]);
+                // Even channels carry data. Ignore input on the odd ones, which are for errors.
                 if let Some(sender) = senders.get(channel / 2).filter(|_| channel % 2 == 0) {
                     let _ = sender.send(piece).await;
                 }

@@ -1,4 +1,4 @@
-//! Requests that the API server passes on to a pod or a service, bodies streamed both ways.
+//! The API server's proxy to pods and Services, which streams bodies in both directions.
 
 mod links;
 
@@ -37,7 +37,7 @@ use crate::dialer::{self, PodPort, Protocol, ServicePort};
 const OWN_PARTS: usize = 7;
 /// How long a target may take for its TLS handshake, as in Kubernetes.
 const HANDSHAKE_WAIT: Duration = Duration::from_secs(10);
-/// Headers by which a target would let pages of other sites read the API server's responses.
+/// The CORS headers, with which a target could let other sites read the API server's responses.
 const CROSS_ORIGIN: [&str; 4] = [
     "access-control-allow-credentials",
     "access-control-allow-headers",
@@ -45,26 +45,24 @@ const CROSS_ORIGIN: [&str; 4] = [
     "access-control-allow-origin",
 ];
 
-/// The pod or Service that a request is passed on to.
+/// The pod or Service that a request is proxied to.
 #[derive(Debug)]
 pub struct Target {
-    /// Its namespace.
     pub namespace: String,
     /// `pods` or `services`.
     pub resource: String,
-    /// Its name.
     pub name: String,
-    /// The port, by number or name; `None`: the first port of a pod, the unnamed port of a Service.
+    /// The port's number or name. `None` selects a pod's first port or a Service's unnamed port.
     pub port: Option<String>,
     /// Whether the target speaks TLS. Its certificate is not checked.
     pub https: bool,
     /// The address of the client.
     pub client: Option<IpAddr>,
-    /// Dropped when a connection ends that has switched protocols.
+    /// Held until an upgraded connection closes.
     pub permit: StreamPermit,
 }
 
-/// Whether a path asks for a request to be passed on, so that its body is not for the API server.
+/// Whether a path is a proxy request, whose body the API server must not consume.
 pub fn is_proxy(path: &str) -> bool {
     let mut parts = path.split('/').filter(|part| !part.is_empty());
     parts.next() == Some("api")
@@ -77,7 +75,8 @@ pub fn is_proxy(path: &str) -> bool {
 
 /// Proxies a request and returns the response. `parts` are those of the client's request.
 ///
-/// A redirection is the client's to follow. One that stays with the target leads back here.
+/// Redirects are not followed. One that stays within the target is rewritten to go through the
+/// proxy.
 ///
 /// # Errors
 ///
@@ -92,7 +91,8 @@ pub fn respond<'a>(
         let (own, rest) = split(parts.uri.path());
         let upgrade =
             requested_upgrade(&parts.headers).zip(parts.extensions.get::<OnUpgrade>().cloned());
-        // After another method a browser would ask there with GET, and without the body.
+        // Redirect only GET and HEAD. After any other method, a browser would follow with a GET and
+        // lose the body.
         if rest.is_empty()
             && upgrade.is_none()
             && matches!(parts.method, Method::GET | Method::HEAD)
@@ -128,8 +128,8 @@ pub fn respond<'a>(
     })
 }
 
-/// The target's answer as the client gets it. Where it switches protocols, the two connections are
-/// joined.
+/// Prepares the target's response for the client. After an upgrade, copies between the two
+/// connections.
 pub(crate) fn relay(
     plane: &DataPlane,
     mut response: Response<Incoming>,
@@ -157,7 +157,7 @@ pub(crate) fn relay(
     Ok(Response::from_parts(head, Body::new(body)))
 }
 
-/// The path up to `proxy`, and the rest as it came: empty when not even a slash is there.
+/// Splits a path after `proxy`. The rest is unchanged, and is empty if there is not even a slash.
 fn split(path: &str) -> (&str, &str) {
     // The router skips empty parts, so only a slash that ends a part counts.
     let mut ends = path
@@ -167,7 +167,7 @@ fn split(path: &str) -> (&str, &str) {
     path.split_at(ends.nth(OWN_PARTS - 1).unwrap_or(path.len()))
 }
 
-/// Relative links of a page need the slash: a browser is sent there.
+/// Redirects to the same path with a trailing slash, which a page's relative links need.
 fn with_slash(uri: &Uri) -> Response<Body> {
     let query = uri
         .query()
@@ -181,7 +181,7 @@ fn with_slash(uri: &Uri) -> Response<Body> {
     response
 }
 
-/// TLS with the target. Kubernetes connects to an address, so it tells no name.
+/// Starts TLS with the target. Like Kubernetes, which connects by address, it sends no server name.
 async fn secure(stream: ByteStream) -> Result<Stream, Status> {
     let nameless = Ipv4Addr::UNSPECIFIED.to_string();
     let tls = TlsClient::unverified();
@@ -241,8 +241,8 @@ fn service_port(plane: &DataPlane, target: &Target) -> Result<ServicePort, Statu
     }
 }
 
-/// The pod's node, uid, address and port: the one that is asked for, or the first that it names, or
-/// that of the scheme.
+/// Returns the pod's node, UID, address and port. The port defaults to the pod's first one, or else
+/// to the scheme's.
 fn pod_port(
     view: &View,
     target: &Target,
@@ -286,7 +286,7 @@ fn default_port(https: bool) -> u16 {
     if https { 443 } else { 80 }
 }
 
-/// The request for the target, without the headers meant for the API server, above all the
+/// Builds the request for the target, without the headers meant for the API server, especially
 /// credentials.
 pub(crate) fn request(
     parts: &Parts,
@@ -343,15 +343,15 @@ pub(crate) fn request(
     headers.insert(header::HOST, host);
     match protocol {
         Some(protocol) => set_upgrade(headers, protocol.clone()),
-        // One request a connection.
+        // The connection is not reused.
         None => drop(headers.insert(header::CONNECTION, HeaderValue::from_static("close"))),
     }
     join_cookies(request.headers_mut());
     Ok(request)
 }
 
-/// A redirection within the target stays behind the proxy's path. `hosts` are the names that the
-/// target may have for itself.
+/// Rewrites a redirect within the target to go through the proxy. `hosts` are the names that the
+/// target may use for itself.
 fn relocate(headers: &mut HeaderMap, own: &str, hosts: &[&str]) {
     let location = headers
         .get(header::LOCATION)
@@ -364,8 +364,8 @@ fn relocate(headers: &mut HeaderMap, own: &str, hosts: &[&str]) {
     }
 }
 
-/// Where a redirection leads behind the proxy; `None` when it stays as it is: it is relative, or
-/// leads elsewhere.
+/// Rewrites a URL to go through the proxy. Returns `None` for a relative URL or one that leads
+/// elsewhere.
 fn relocated(to: &str, own: &str, hosts: &[&str]) -> Option<String> {
     let (scheme, rest) = match to.split_once("//") {
         Some((scheme, rest)) if scheme.is_empty() || is_scheme(scheme) => (Some(scheme), rest),
@@ -402,7 +402,7 @@ fn is_scheme(text: &str) -> bool {
     })
 }
 
-/// A host with its port, which is this one where none is named.
+/// Appends `port` to a host that has none.
 fn with_port(host: &str, port: u16) -> String {
     let is_named = host
         .rsplit_once(':')

@@ -1,8 +1,8 @@
-//! `exec` and `attach`: a client's terminal or pipes, joined to a program in a container.
+//! `exec` and `attach`, which connect a client's terminal or pipes to a process in a container.
 //!
-//! Two ways lead here: numbered channels in a WebSocket (kubectl from 1.31 on, kube-rs, the Python
-//! client), and streams of SPDY/3.1 (kubectl before). In both, an error channel tells at the end
-//! how the program ended, as a `Status`.
+//! There are two transports: numbered channels in a WebSocket (kubectl 1.31 and later, kube-rs, the
+//! Python client), and SPDY/3.1 streams (older kubectl). In both, the error channel reports the
+//! process's exit as a `Status`.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -32,9 +32,8 @@ use super::spdy::{self, Decoder, Encoder, Frame, ResetStatus};
 use super::upgrade::{self, Coding, Incoming, Outgoing, PIECE, PIECES_MAX};
 use crate::DataPlane;
 
-/// The protocols of channels in a WebSocket, the newest first; a client that names none speaks the
-/// first version. Version 5 can close standard input. From version 4 on, a `Status` reports the
-/// program's exit.
+/// The WebSocket channel protocols, newest first. A client that requests none gets version 1.
+/// Version 4 added the exit `Status`, and version 5 can close standard input.
 const WEBSOCKET_PROTOCOLS: [&str; 5] = [
     "v5.channel.k8s.io",
     "v4.channel.k8s.io",
@@ -46,10 +45,10 @@ const WEBSOCKET_PROTOCOLS: [&str; 5] = [
 const SPDY_PROTOCOL: &str = "v4.channel.k8s.io";
 /// How long a client has to open the streams that it asked for.
 const STREAMS_WAIT: Duration = Duration::from_secs(30);
-/// How long a stopping member waits for a client to take the last status.
+/// How long a stopping member waits to send a client the final status.
 const STOP_WAIT: Duration = Duration::from_secs(1);
-/// How long an attached client gets output after the end of its input. containerd detaches it at
-/// once, and so loses the answer.
+/// How long an attached client keeps receiving output after its input closes. containerd detaches
+/// it immediately, which loses the reply.
 const DETACH_WAIT: Duration = Duration::from_secs(1);
 /// The byte that closes a channel, followed by the channel's number.
 const CLOSE: u8 = 255;
@@ -64,17 +63,17 @@ enum Channel {
     Resize = 4,
 }
 
-/// How a client is told how the program ended.
+/// The format in which the client learns how the process exited.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LastWord {
     /// As a `Status`.
     Status,
-    /// As a sentence, when it failed.
+    /// As a plain error message, and only on failure.
     Failure,
 }
 
 impl LastWord {
-    /// The exit report of a protocol for channels in a WebSocket.
+    /// Returns the format that a WebSocket channel protocol uses.
     fn of(protocol: &str) -> Self {
         if protocol.starts_with('v') {
             Self::Status
@@ -123,12 +122,12 @@ struct Wanted {
     detaches: bool,
 }
 
-/// Opens a session in the way that the client asks for.
+/// Opens a session over the transport that the client requests.
 ///
 /// # Errors
 ///
-/// When the request is no upgrade, asks for a protocol that is not spoken here, or the runtime
-/// refuses the session.
+/// Fails if the request is not an upgrade, asks for an unsupported protocol, or is rejected by the
+/// runtime.
 pub fn respond(
     target: Target,
     websocket: Option<WebSocketUpgrade>,
@@ -164,14 +163,14 @@ pub fn respond(
         let is_attach = matches!(session.kind, coracle_runtime::SessionKind::Attach);
         let mut session = open(&plane, &node, session).await?;
         if is_attach {
-            // A kubelet reports no exit code here. `kubectl run` would take one for a failed
-            // attach, and print the log again.
+            // The kubelet reports no exit code for attach. `kubectl run` would mistake one for a
+            // failed attach, and print the log again.
             let exit = session.exit;
             session.exit = Box::pin(async { exit.await.map(|_| 0) });
         }
         let shutdown = plane.shutdown.clone();
         let Some((websocket, protocol)) = websocket else {
-            // The session watches the shutdown itself, so that it can tell the client.
+            // The session handles shutdown itself, so that it can notify the client.
             return upgrade::to_spdy(
                 parts,
                 &[SPDY_PROTOCOL],
@@ -234,6 +233,7 @@ async fn over_channels(
     shutdown: &CancellationToken,
 ) {
     let frame = |channel: Channel, bytes: &[u8], fin: bool| {
+        // This transport has no end-of-stream frame for output. Callers skip an empty result.
         if fin && bytes.is_empty() {
             return Bytes::new();
         }
@@ -268,7 +268,7 @@ async fn over_channels(
     join(session, wanted, said, &outgoing, last_word, frame, shutdown).await;
 }
 
-/// A terminal's size, as clients tell it.
+/// Parses a terminal resize message.
 fn size(text: &[u8]) -> Option<TerminalSize> {
     #[derive(Deserialize)]
     #[serde(rename_all = "PascalCase")]
@@ -356,7 +356,7 @@ async fn over_spdy(
 }
 
 /// Accepts the client's streams until all requested ones exist, and returns any early frames.
-/// `None`: the client left or broke the protocol.
+/// Returns `None` if the client disconnects or violates the protocol.
 async fn streams(
     wanted: Wanted,
     outgoing: &Outgoing,
@@ -412,8 +412,8 @@ async fn streams(
             }
             Frame::Ping(id) => outgoing.send(spdy::ping(id)).await.ok()?,
             Frame::GoAway => return None,
-            // A quick client may send data while it opens its five streams. The buffer for that is
-            // bounded.
+            // A fast client may send data while it is still opening streams. Buffer a limited
+            // amount.
             frame if early.len() < PIECES_MAX => early.push(frame),
             _ => return None,
         }
@@ -421,7 +421,7 @@ async fn streams(
     Some((channels, early))
 }
 
-/// Carries a session until its program has ended, the client goes, or the member stops.
+/// Runs a session until the process exits, the client disconnects or the member stops.
 async fn join(
     session: Session,
     wanted: Wanted,
@@ -451,7 +451,7 @@ async fn join(
             .run_until_cancelled(async { tokio::join!(outputs, exit).1 })
             .await
             .unwrap_or(Ok(0));
-        // The exit status follows all output of the program.
+        // Send the exit status only after all of the process's output.
         let last = frame(Channel::Error, &last_word.tell(code), true);
         if !last.is_empty() {
             let _ = outgoing.send(last).await;
@@ -465,7 +465,7 @@ async fn join(
     loop {
         tokio::select! {
             biased;
-            // kubectl takes an end without a status for success.
+            // kubectl treats a close without a status as success, so send an error.
             () = shutdown.cancelled() => {
                 let stopped = last_word.tell(Err(OpenError::other("the member stops, and the command may not have finished")));
                 let _ = tokio::time::timeout(STOP_WAIT, outgoing.send(frame(Channel::Error, &stopped, true))).await;
@@ -473,13 +473,14 @@ async fn join(
             }
             () = &mut ends => return,
             () = &mut feeds, if !fed => fed = true,
-            // Without a client the program has no reader: an exec command may end.
+            // The client has disconnected, so the output has no reader and an exec command may
+            // exit.
             () = &mut hears => return,
         }
     }
 }
 
-/// Passes the client's input to the program until the client leaves.
+/// Forwards the client's input to the process until the client disconnects.
 async fn hear(
     mut said: impl Stream<Item = Said> + Unpin,
     pieces: mpsc::Sender<Bytes>,
@@ -490,8 +491,7 @@ async fn hear(
         match said {
             Said::Stdin(bytes) => {
                 if let Some(pieces) = pieces.as_ref().filter(|_| !bytes.is_empty()) {
-                    // A program that reads nothing more has closed its end; how it ends is told
-                    // elsewhere.
+                    // The process may have closed its input. Its exit is reported separately.
                     let _ = pieces.send(bytes).await;
                 }
             }
@@ -536,14 +536,14 @@ async fn carry(
     loop {
         let count = output.read(&mut buffer).await.unwrap_or_default();
         let framed = frame(channel, &buffer[..count], count == 0);
-        // Where the transport has no word for the end of a channel there is nothing to send.
+        // The frame is empty if the transport cannot signal the end of a channel.
         if !framed.is_empty() && outgoing.send(framed).await.is_err() || count == 0 {
             return;
         }
     }
 }
 
-/// How a program ended, as clients expect to be told.
+/// Builds the `Status` that reports a process's exit.
 fn status(exit: Result<i32, OpenError>) -> Value {
     match exit {
         Ok(0) => json!({"metadata": {}, "status": "Success"}),

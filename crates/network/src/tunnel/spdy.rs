@@ -1,22 +1,22 @@
-//! SPDY/3.1 frames, as far as port-forwards speak it: a codec without any input or output.
+//! An I/O-free codec for the subset of SPDY/3.1 that port forwarding uses.
 //!
-//! Header blocks are one zlib stream a direction, with the dictionary of the specification, flushed
-//! at the end of each block.
+//! The header blocks of each direction form one zlib stream, which uses the specification's
+//! dictionary and is flushed after each block.
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use flate2::{Decompress, FlushDecompress, Status};
 
-/// How long a control frame may be; a port-forward's are under a hundred bytes.
+/// The size limit of a control frame. Those used for port forwarding are under a hundred bytes.
 const CONTROL_MAX: usize = 64 << 10;
-/// How long a header block may be when it is inflated.
+/// The size limit of a decompressed header block.
 const HEADERS_MAX: usize = 16 << 10;
-/// How many headers a block may have.
+/// The maximum number of headers in a block.
 const HEADERS_COUNT_MAX: usize = 64;
 const FLAG_FIN: u8 = 1;
 const CONTROL: u16 = 0x8000;
 const VERSION: u16 = 3;
 
-/// The first part of the dictionary: each with its length in four bytes before it.
+/// The first part of the dictionary. Each word is stored with a four-byte length prefix.
 const DICTIONARY_WORDS: &str = "options|head|post|put|delete|trace|accept|accept-charset|accept-encoding|accept-language|\
     accept-ranges|age|allow|authorization|cache-control|connection|content-base|content-encoding|content-language|\
     content-length|content-location|content-md5|content-range|content-type|date|etag|expect|expires|from|host|if-match|\
@@ -24,7 +24,7 @@ const DICTIONARY_WORDS: &str = "options|head|post|put|delete|trace|accept|accept
     proxy-authenticate|proxy-authorization|range|referer|retry-after|server|te|trailer|transfer-encoding|upgrade|\
     user-agent|vary|via|warning|www-authenticate|method|get|status|200 OK|version|HTTP/1.1|url|public|set-cookie|\
     keep-alive|origin";
-/// The second part: text.
+/// The second part of the dictionary, which is stored verbatim.
 const DICTIONARY_TEXT: &str = "100101201202205206300302303304305306307402405406407408409410411412413414415416417502504505\
     203 Non-Authoritative Information204 No Content301 Moved Permanently400 Bad Request401 Unauthorized403 Forbidden\
     404 Not Found500 Internal Server Error501 Not Implemented503 Service UnavailableJan Feb Mar Apr May Jun Jul Aug Sept \
@@ -42,13 +42,13 @@ fn dictionary() -> Vec<u8> {
     dictionary
 }
 
-/// The peer's bytes are not SPDY/3.1, or exceed a bound.
+/// The peer's bytes are not SPDY/3.1, or exceed a limit.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum SpdyError {
     /// A control frame of another version.
     #[error("control frame of version {0}")]
     Version(u16),
-    /// A frame that is too short for its type, or longer than the bound.
+    /// A frame that is too short for its type, or longer than the limit.
     #[error("control frame {0} of {1} bytes")]
     Length(u16, usize),
     /// A header block that does not inflate, or is not name and value pairs.
@@ -60,19 +60,19 @@ pub(super) enum SpdyError {
 /// and replies.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Frame {
-    /// A stream opens.
+    /// Opens a stream.
     SynStream {
         stream: u32,
         fin: bool,
         headers: Vec<(String, String)>,
     },
-    /// A stream is given up.
+    /// Aborts a stream.
     Reset(u32),
-    /// To be sent back.
+    /// A ping, which must be echoed.
     Ping(u32),
-    /// The session ends.
+    /// Closes the session.
     GoAway,
-    /// A piece of a stream; of a long frame as much as has come.
+    /// Stream data. A long frame is delivered in chunks as it arrives.
     Data {
         stream: u32,
         fin: bool,
@@ -83,7 +83,7 @@ pub(super) enum Frame {
 /// Why a stream is reset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ResetStatus {
-    /// The request makes no sense.
+    /// The request is malformed.
     ProtocolError = 1,
     /// The client has too many streams.
     RefusedStream = 3,
@@ -93,7 +93,7 @@ pub(super) enum ResetStatus {
 #[derive(Debug)]
 pub(super) struct Decoder {
     buffer: BytesMut,
-    /// The stream and flag of the data frame under way, and how much of it is to come.
+    /// The stream ID, FIN flag and remaining length of the current data frame.
     data: Option<(u32, bool, usize)>,
     inflate: Decompress,
 }
@@ -109,7 +109,7 @@ impl Default for Decoder {
 }
 
 impl Decoder {
-    /// Takes in bytes, however they are cut.
+    /// Buffers received bytes, which need not align with frames.
     pub(super) fn feed(&mut self, bytes: &[u8]) {
         self.buffer.extend_from_slice(bytes);
     }
@@ -118,7 +118,7 @@ impl Decoder {
     ///
     /// # Errors
     ///
-    /// After one the stream is of no use: the headers that follow cannot be read.
+    /// Every error is fatal, because later header blocks can no longer be decompressed.
     pub(super) fn next(&mut self) -> Result<Option<Frame>, SpdyError> {
         loop {
             if let Some((stream, fin, left)) = self.data {
@@ -143,6 +143,7 @@ impl Decoder {
             let length = (second & 0x00ff_ffff) as usize;
             let start = (first >> 16) as u16;
             if start & CONTROL == 0 {
+                // Deliver data as it arrives instead of buffering a frame of up to 16 MiB.
                 self.buffer.advance(8);
                 self.data = Some((first, flags & FLAG_FIN != 0, length));
                 continue;
@@ -248,6 +249,7 @@ impl Decoder {
                 Ok(Status::Ok | Status::BufError) => {}
             }
             if out.len() == out.capacity() {
+                // The limit protects against decompression bombs.
                 if out.len() >= HEADERS_MAX {
                     return Err(SpdyError::Headers);
                 }
@@ -277,7 +279,7 @@ fn text(rest: &mut &[u8]) -> Result<String, SpdyError> {
 /// Writes frames.
 #[derive(Debug, Default)]
 pub(super) struct Encoder {
-    /// The zlib stream of the header blocks has begun.
+    /// Whether the zlib header has been written.
     begun: bool,
 }
 
@@ -297,7 +299,7 @@ impl Encoder {
     }
 }
 
-/// A stream is given up.
+/// Encodes a frame that aborts a stream.
 pub(super) fn reset(stream: u32, status: ResetStatus) -> Bytes {
     let mut body = BytesMut::new();
     body.put_u32(stream);
@@ -305,12 +307,12 @@ pub(super) fn reset(stream: u32, status: ResetStatus) -> Bytes {
     control(3, &body)
 }
 
-/// The answer to a ping.
+/// Encodes the reply to a ping.
 pub(super) fn ping(id: u32) -> Bytes {
     control(6, &id.to_be_bytes())
 }
 
-/// A piece of a stream, at most 16 MiB.
+/// Encodes a data frame of at most 16 MiB.
 pub(super) fn data(stream: u32, fin: bool, bytes: &[u8]) -> Bytes {
     let mut frame = BytesMut::with_capacity(8 + bytes.len());
     frame.put_u32(stream);

@@ -1,5 +1,5 @@
-//! Connections that stop speaking HTTP: a WebSocket's messages and SPDY's bytes, both as pieces
-//! each way, and WebSockets that only tell.
+//! Upgraded connections. Presents WebSocket messages and SPDY bytes as chunks in both directions,
+//! and serves send-only WebSockets.
 
 use std::pin::Pin;
 use std::time::Duration;
@@ -23,18 +23,19 @@ use tokio_util::sync::CancellationToken;
 
 use super::StreamPermit;
 
-/// How much is read of a pod at a time.
+/// The read size for a pod's output.
 pub(super) const PIECE: usize = 32 << 10;
-/// How many pieces wait for the client, and for each stream's pod. Beyond, the sender waits.
+/// The number of chunks queued for the client, and for the pod of each stream. A full queue blocks
+/// the sender.
 pub(super) const PIECES_MAX: usize = 16;
-/// How long a message of a client may be.
+/// The size limit of a client's message.
 const MESSAGE_MAX: usize = 4 << 20;
-/// How long a client has to hear that a WebSocket is closed.
+/// How long a client has to acknowledge that a WebSocket is closing.
 const CLOSE_WAIT: Duration = Duration::from_secs(5);
 
-/// Pieces for the client, in the transport's own framing.
+/// Chunks for the client, in the transport's own framing.
 pub(super) type Outgoing = mpsc::Sender<Bytes>;
-/// Pieces from the client.
+/// Chunks from the client.
 pub(super) type Incoming = Pin<Box<dyn Stream<Item = Bytes> + Send>>;
 
 /// Negotiates the first of these protocols that the client offers; empty if it offers none.
@@ -70,8 +71,8 @@ fn bounded(websocket: WebSocketUpgrade) -> WebSocketUpgrade {
         .max_frame_size(MESSAGE_MAX)
 }
 
-/// Sends messages over a WebSocket on which the client only reads. The WebSocket is closed after
-/// the last message, and when the client takes nothing for `stall`. The place is dropped with it.
+/// Sends messages over a WebSocket on which the client only reads. Closes it after the last
+/// message, or when the client reads nothing for `stall`. The permit is held until then.
 pub fn tell(
     websocket: WebSocketUpgrade,
     said: impl Stream<Item = Message> + Send + 'static,
@@ -103,7 +104,7 @@ pub fn tell(
     })
 }
 
-/// The end of a WebSocket. Without a code clients take it for a broken connection.
+/// Returns a normal close frame. Without a close code, clients assume that the connection broke.
 fn ended() -> Message {
     Message::Close(Some(CloseFrame {
         code: close_code::NORMAL,
@@ -111,10 +112,10 @@ fn ended() -> Message {
     }))
 }
 
-/// How a piece is written in a message of a WebSocket.
+/// How a chunk is encoded in a WebSocket message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Coding {
-    /// As it is.
+    /// Unchanged.
     Binary,
     /// As text, for browsers: the number of the channel as a character, and the rest in base64.
     Base64,
@@ -160,7 +161,7 @@ impl Coding {
     }
 }
 
-/// A WebSocket as pieces both ways. It is closed when the sender and all its clones are gone.
+/// Splits a WebSocket into chunks in both directions. It closes when every sender is dropped.
 pub(super) fn messages(socket: WebSocket, coding: Coding) -> (Outgoing, Incoming) {
     let (mut sink, source) = socket.split();
     let (outgoing, mut pieces) = mpsc::channel::<Bytes>(PIECES_MAX);
@@ -181,8 +182,7 @@ pub(super) fn messages(socket: WebSocket, coding: Coding) -> (Outgoing, Incoming
     (outgoing, Box::pin(incoming))
 }
 
-/// The upgrade of a whole connection to SPDY/3.1, in the first of these protocols that the client
-/// speaks.
+/// Upgrades a connection to SPDY/3.1, using the first of these protocols that the client supports.
 pub(super) fn to_spdy<Run, Running>(
     parts: &Parts,
     protocols: &[&'static str],

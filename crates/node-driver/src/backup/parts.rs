@@ -1,5 +1,5 @@
-//! The images and volumes of a backup. Each takes three sections: its [`Part`], its bytes, and the
-//! reason why those are incomplete.
+//! The images and volumes in a backup. Each takes three sections: its [`Part`], its bytes, and an
+//! error message that is empty if the bytes are complete.
 
 use std::io::{self, Read};
 
@@ -17,10 +17,10 @@ use tokio::sync::mpsc;
 use crate::image_copies::Copies;
 use crate::volumes::Volumes;
 
-/// The largest description of a part, and the longest reason.
+/// The maximum size of a part's description or error message.
 const TEXT_BYTES_MAX: u64 = 64 << 10;
 
-/// What the bytes of a part are. The order of the fields and variants is part of the format.
+/// Describes the bytes of a part. The order of the fields and variants is part of the file format.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Part {
     /// The imported file of a WebAssembly image, or the archive of a container image.
@@ -43,8 +43,8 @@ impl std::fmt::Display for Part {
     }
 }
 
-/// A whole backup: the state, and the images and volumes of a view. A part that no node sends is
-/// recorded as missing.
+/// Streams a whole backup: the state, followed by the images and volumes of a view. A part that no
+/// node sends is recorded as missing.
 pub fn stream(pieces: BackupPieces, files: Option<(Copies, Volumes, View)>) -> Chunks {
     let (out, chunks) = mpsc::channel(CHUNKS_MAX);
     let task = coracle_network::task::spawn(async move {
@@ -79,7 +79,7 @@ impl Writer {
             .collect();
         drop(view);
         for volume in local {
-            // The volume of a fake node has no folder, and a new one has none yet.
+            // A fake node's volume has no directory, and a new volume has none yet.
             if volume.value(None)["metadata"]["annotations"][FOLDER].is_string() {
                 let name = volume.key().name.to_string();
                 let node = volume.attribute(attribute::NODE);
@@ -98,6 +98,7 @@ impl Writer {
             }
         }
         for (canonical, version, mut holders) in copies.for_backup().await {
+            // Try the nodes of this process first.
             holders.sort_by_key(|node| copies.link.remote.has(node));
             let mut contents = Err("no node has it".to_owned());
             for node in holders {
@@ -123,6 +124,8 @@ impl Writer {
 
     async fn add(&mut self, part: &Part, contents: Result<Chunks, String>) -> io::Result<()> {
         self.end_with(&wire::encode(part)).await?;
+        // A part that could not be fetched still gets its three sections, so the backup records
+        // why.
         let mut chunks = contents
             .unwrap_or_else(|why| futures_util::stream::iter([Err(io::Error::other(why))]).boxed());
         let failure = loop {
@@ -154,7 +157,8 @@ impl Writer {
     }
 }
 
-/// The next part of a backup, whose bytes the reader then gives. [`outcome`] must follow.
+/// Reads the next part's description, and positions the reader at its bytes. The caller must then
+/// call [`outcome`].
 pub(super) fn next(sections: &mut BackupSections) -> io::Result<Option<Part>> {
     let Some(text) = short_section(sections)? else {
         return Ok(None);
@@ -163,7 +167,7 @@ pub(super) fn next(sections: &mut BackupSections) -> io::Result<Option<Part>> {
     sections.next_section().map(|_| Some(part))
 }
 
-/// Skips the rest of a part's bytes, and says whether they were complete.
+/// Skips the rest of a part's bytes, and returns whether they were complete.
 pub(super) fn outcome(sections: &mut BackupSections) -> io::Result<Result<(), String>> {
     let why = short_section(sections)?.ok_or(io::ErrorKind::UnexpectedEof)?;
     Ok(if why.is_empty() {

@@ -1,4 +1,4 @@
-//! The caller's side of a call: it tries the pods of its target until one begins the call.
+//! The client side of a call, which tries the target's pods until one starts the call.
 
 use std::fmt;
 use std::sync::Arc;
@@ -18,21 +18,21 @@ use futures_util::future::BoxFuture;
 use super::Libraries;
 use super::remote::{Question, Reply, ask, library};
 
-/// What a member needs to call pods.
+/// The handles that a member needs to call pods.
 #[derive(Clone, Debug)]
 pub struct Reach {
     pub plane: Arc<DataPlane>,
     pub libraries: Arc<Libraries>,
 }
 
-/// Calls the functions that the components of a Service, a workload or a pod export. Clones are
-/// cheap, and calls may overlap.
+/// A client for the functions exported by the components of a Service, workload or pod. It is cheap
+/// to clone, and calls may run concurrently.
 ///
-/// Each call goes to one ready pod on any member. If that pod refuses before the call begins, the
-/// client tries the next. It never repeats a call that has begun. Dropping a call's future
-/// withdraws a waiting call; a running one goes on to its end.
+/// Each call goes to one ready pod on any member. If that pod rejects the call before starting it,
+/// the client tries the next pod. A call that has started is never retried. Dropping the future
+/// cancels a call that is still waiting, but a running call continues to completion.
 ///
-/// [The module](super) has an example.
+/// See [the module](super) for an example.
 #[derive(Clone)]
 pub struct ComponentClient {
     reach: Arc<dyn Fn() -> Reach + Send + Sync>,
@@ -49,8 +49,8 @@ impl fmt::Debug for ComponentClient {
 }
 
 impl ComponentClient {
-    /// A client of `[NAMESPACE/]KIND/NAME` through the member that `reach` gives for each call. The
-    /// error is a sentence.
+    /// Creates a client for `[NAMESPACE/]KIND/NAME`. `reach` supplies the member to use for each
+    /// call. The error is a message for the user.
     #[doc(hidden)]
     pub fn new(
         target: &str,
@@ -94,23 +94,24 @@ impl ComponentClient {
         &self.target
     }
 
-    /// Chooses the container, which only a pod with several such components needs.
+    /// Selects the container to call. This is only needed if a pod has several components that
+    /// export functions.
     #[must_use]
     pub fn container(mut self, name: impl Into<String>) -> Self {
         self.container = Some(name.into());
         self
     }
 
-    /// Runs `closure` with an instance of the component, for the bindings of `bindgen!`.
+    /// Runs `closure` with an instance of the component, for use with the bindings from `bindgen!`.
     ///
-    /// The closure should call one function and return its error. The pod's bounds of time, fuel
-    /// and memory cover the whole closure. For a pod on the caller's own member, it may also call
-    /// several functions and use resources, streams and futures. For a pod on another member those
-    /// are errors, and the arguments and the result may each have 1 MiB.
+    /// The closure should call one function and return its error. The pod's time, fuel and memory
+    /// limits apply to the whole closure. If the pod is on the caller's own member, the closure may
+    /// also call several functions and use resources, streams and futures. If the pod is on another
+    /// member, those are errors, and the arguments and the result are each limited to 1 MiB.
     ///
     /// # Errors
     ///
-    /// [`CallErrorKind`] lists the causes, and says for each whether the call has begun.
+    /// [`CallErrorKind`] lists the causes, and says for each whether the call had started.
     pub async fn call<R, F>(
         &self,
         closure: impl FnOnce(CallStore, Instance) -> F + Send + 'static,
@@ -126,16 +127,16 @@ impl ComponentClient {
             .expect("the job returns the closure's type"))
     }
 
-    /// Calls a function with wasmtime's values, and returns its result if it has one. Both may have
-    /// 1 MiB, and no resources.
+    /// Calls a function with wasmtime's dynamic values, and returns its result if it has one. The
+    /// arguments and the result are each limited to 1 MiB, and cannot contain resources.
     ///
-    /// `function` is a name such as `quote`. If several interfaces have that name, give the full
-    /// one: `acme:shop/pricing.quote@1.0.0`.
+    /// `function` is a name such as `quote`. If several interfaces have a function with that name,
+    /// use the full name: `acme:shop/pricing.quote@1.0.0`.
     ///
     /// # Errors
     ///
-    /// As for [`Self::call`]. The error for a wrong name lists the functions, and that for a wrong
-    /// argument shows the parameters.
+    /// Fails in the same cases as [`Self::call`]. The error for an unknown name lists the available
+    /// functions, and the error for a wrong argument shows the parameters.
     pub async fn call_dynamic(
         &self,
         function: &str,
@@ -151,12 +152,12 @@ impl ComponentClient {
             .map(Val::from))
     }
 
-    /// The same in wasmtime's WAVE notation, as `coracle call` takes it: `quote("A7", 3)` may give
-    /// `{cents: 450}`. The call may have 64 KiB.
+    /// Like [`Self::call_dynamic`], but in wasmtime's WAVE notation, as used by `coracle call`. For
+    /// example, `quote("A7", 3)` might return `{cents: 450}`. The call is limited to 64 KiB.
     ///
     /// # Errors
     ///
-    /// As for [`Self::call_dynamic`].
+    /// Fails in the same cases as [`Self::call_dynamic`].
     pub async fn call_wave(&self, call: &str) -> Result<Option<String>, CallError> {
         match self.dynamic(Invocation::Wave(call.to_owned())).await? {
             Some(Value::String(text)) => Ok(Some(text)),
@@ -198,8 +199,8 @@ impl ComponentClient {
         })
     }
 
-    /// The stub for a pod on another member. Asking for its signature runs no guest, so a lost
-    /// answer is only a refusal.
+    /// Returns the stub for a pod on another member. Fetching the signature runs no guest code, so
+    /// a lost response counts as a rejection and another pod can be tried.
     async fn stub(&self, reach: &Reach, pod: &CalleePod) -> Result<Arc<Stub>, Attempt<Output>> {
         let stubs = &reach.libraries.stubs;
         let key = (pod.pod.clone(), self.container.clone());
@@ -234,6 +235,7 @@ impl ComponentClient {
         let ended = stub
             .run(job, |invocation| self.invoke(reach, pod, pods, invocation))
             .await;
+        // The cached signature may be the cause, so fetch it again for the next call.
         if ended
             .as_ref()
             .is_err_and(|error| error.kind() == CallErrorKind::Invalid)
@@ -253,7 +255,8 @@ impl ComponentClient {
         })
     }
 
-    /// Sends a dynamic call to `pod`, and to the next ones while they refuse.
+    /// Sends a dynamic call to `pod`, and moves on to the next pod for as long as the call is
+    /// rejected.
     async fn invoke(
         &self,
         reach: &Reach,

@@ -1,16 +1,16 @@
-//! What the members of a process need to call the exports of components.
+//! The state that a process's members share to call the exports of components.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError, RwLock};
 
 use coracle_runtime_wasm::{Stubs, WasmRuntime};
 
-/// The runtimes whose pods take calls in this process, and the stubs for pods elsewhere.
+/// The runtimes whose pods accept calls in this process, and the stubs for remote pods.
 #[derive(Debug, Default)]
 pub struct Libraries {
-    /// The WebAssembly runtimes, by the names of their nodes.
+    /// The WebAssembly runtimes, by node name.
     runtimes: RwLock<BTreeMap<String, Arc<WasmRuntime>>>,
-    /// The stubs for typed calls of pods on other members.
+    /// The stubs for typed calls to pods on other members.
     pub(super) stubs: Stubs,
 }
 
@@ -24,7 +24,7 @@ impl Libraries {
         runtimes.insert(node.to_owned(), runtime);
     }
 
-    /// Removes a node that has stopped. Calls of its pods are refused from then on.
+    /// Removes a node that has stopped. Later calls to its pods are rejected.
     pub(crate) fn forget(&self, node: &str) {
         let mut runtimes = self
             .runtimes

@@ -1,5 +1,5 @@
-//! The messages of a dynamic call between two members. A pod of the caller's own process gets the
-//! same bytes, with the same bounds.
+//! The messages of a dynamic call between two members. Calls to a pod in the caller's own process
+//! use the same encoding and the same limits.
 
 use bytes::Bytes;
 use coracle_api::Uid;
@@ -26,19 +26,19 @@ struct Request {
     question: Question,
 }
 
-/// What a caller wants of a container.
+/// A request to a container.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Question {
     Signature,
     Call(Invocation),
 }
 
-/// The answer of the container's member.
+/// The response from the container's member.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Reply {
     Signature(Signature),
     Ended(Result<Option<Value>, CallError>),
-    /// The container has not begun the call.
+    /// The container did not start the call.
     Refused(String),
 }
 
@@ -51,7 +51,7 @@ impl From<Attempt<Option<Value>>> for Reply {
     }
 }
 
-/// The container of a pod of this process.
+/// Finds the container of a pod in this process.
 pub(super) fn library<T>(
     reach: &Reach,
     pod: &CalleePod,
@@ -68,7 +68,7 @@ pub(super) fn library<T>(
     runtime.library(&pod.pod, container)
 }
 
-/// Asks a container on any member, once.
+/// Sends one request to a container on any member, without retrying.
 pub(super) async fn ask(
     reach: &Reach,
     pod: &CalleePod,
@@ -102,6 +102,7 @@ pub(super) async fn ask(
     match reply {
         Ok(reply) => wire::decode(&reply)
             .unwrap_or_else(|damage| Reply::Ended(Err(CallError::unknown(damage)))),
+        // Only a request that was never sent may go to another pod. A lost one may have run.
         Err(Unanswered::NotSent(why)) => {
             Reply::Refused(format!("node {:?} is not reachable: {why}", pod.node))
         }
@@ -112,7 +113,7 @@ pub(super) async fn ask(
     }
 }
 
-/// Answers an encoded request for a pod of this process.
+/// Handles an encoded request for a pod in this process.
 pub async fn answer(reach: &Reach, bytes: &[u8]) -> Bytes {
     let reply = match wire::strip_version(VERSION, bytes).and_then(wire::decode) {
         Err(damage) => Reply::Refused(format!("the pod's member cannot read the call: {damage}")),

@@ -1,5 +1,6 @@
-//! `POST /coracle/v1/namespaces/NAMESPACE/RESOURCE/NAME/call`: a call in WAVE, for `coracle call`
-//! and curl.
+//! `POST
+//! /coracle/v1/namespaces/NAMESPACE/RESOURCE/NAME/call`: a call in WAVE notation, for `coracle
+//! call` and curl.
 
 use coracle_api::{Reason, Request, Response, Status};
 use coracle_apiserver::ServerOptions;
@@ -29,7 +30,8 @@ pub fn authorize(
     check_call(options, &view, request, client(reach, target)?.target())
 }
 
-/// Makes the call. The answer is the result as a line of WAVE, or empty.
+/// Performs the call. The response body is the result as one line of WAVE, or empty if there is
+/// none.
 pub async fn respond(
     reach: Reach,
     target: &CallParameters,

@@ -1,4 +1,5 @@
-//! The IO of an [`ImageTask`], which decides whether a node fetches an image, and from where.
+//! Performs the I/O for an [`ImageTask`], which decides whether a node fetches an image and from
+//! where.
 
 use std::fs;
 use std::path::PathBuf;
@@ -17,18 +18,18 @@ use super::{Copies, Node, restored_file};
 struct Fetch<'a> {
     version: ImageVersion,
     store: &'a dyn Store,
-    /// The archive that a restore has left for this version.
+    /// The archive that a restore left for this version.
     backup: Option<PathBuf>,
     _permit: SemaphorePermit<'a>,
 }
 
 impl Copies {
-    /// Runs a task to its end. The caller holds the name's lock.
+    /// Runs a task to completion. The caller must hold the name's lock.
     pub(super) async fn run_task(&self, name: &str, mut task: ImageTask) -> Result<(), String> {
         let node = self.nodes.get(&self.link.node)?;
         let fetch = OnceLock::new();
         let begun = || fetch.get().expect("the task has begun a fetch");
-        // The store of the node's present image, and the work that names the received one.
+        // The store of the node's current image, and the future that names the received one.
         let mut old_store = None;
         let mut naming = None;
         loop {
@@ -69,7 +70,7 @@ impl Copies {
         resume.with(&self.link.replica.view(), answer)
     }
 
-    /// Reads and verifies the contents, and returns the work that points the name at them.
+    /// Reads and verifies the contents, and returns the future that points the name at them.
     async fn receive<'a>(
         &self,
         name: &str,

@@ -1,4 +1,4 @@
-//! The stores of both runtimes, as the copies between members use them.
+//! Implements the image replication interface for the stores of both runtimes.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ use crate::image_copies::store::{Store, Work};
 pub(super) struct Wasm(pub(super) Arc<WasmRuntime>);
 
 impl Wasm {
-    /// Does work that waits for the disk.
+    /// Runs work that may block on the disk on a blocking thread.
     async fn with<T: Send + 'static>(
         &self,
         name: &str,
@@ -53,7 +53,8 @@ impl Store for Wasm {
 
     fn find<'a>(&'a self, name: &'a str) -> Work<'a, Option<LocalImage>> {
         let local = |image: coracle_images::Image| {
-            // A built-in or pulled image is no copy of an imported one, even with the same program.
+            // A built-in or pulled image never counts as a copy of an imported one, even if the
+            // program is the same.
             let is_pulled = image.manifest.is_some() || image.created == Timestamp::EPOCH;
             let checksum = if is_pulled {
                 String::new()
@@ -115,6 +116,7 @@ impl Store for Wasm {
     ) -> Work<'a, Work<'a, ()>> {
         Box::pin(async move {
             let bytes = transfer::whole(contents, IMAGE_SIZE_MAX).await?;
+            // Hash on a blocking thread, because an image may be large. The name is unused.
             let (found, bytes) = self
                 .with("", |_, _| Ok((hex::encode(digest(&SHA256, &bytes)), bytes)))
                 .await?;
@@ -158,7 +160,7 @@ impl Store for coracle_runtime_docker::DockerRuntime {
         })
     }
 
-    /// Docker Engine keeps its unpacked layers to itself, and has no call that checks them.
+    /// Docker Engine does not expose its unpacked layers, and has no API to verify them.
     fn verify<'a>(&'a self, _: &'a str) -> Work<'a, ()> {
         std::future::ready(Ok(())).boxed()
     }

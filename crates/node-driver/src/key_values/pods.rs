@@ -1,5 +1,5 @@
-//! The key-value calls of a node's pods. Each pod has a scope, and either the replicated store or a
-//! server.
+//! The key-value calls of a node's pods. Each pod has a scope, and uses either the replicated store
+//! or an external server.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -18,15 +18,16 @@ use super::KeyValues;
 #[cfg(feature = "redis")]
 use super::server::Server;
 
-/// The least time between two Events of a pod about its server, because a guest may call in a loop.
+/// The minimum interval between a pod's Events about its server, because a guest may call in a
+/// loop.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The pods of a node that have used their keys.
+/// The pods of a node that have used the key-value store.
 #[derive(Debug)]
 pub struct Pods {
     store: Arc<KeyValues>,
     known: Mutex<BTreeMap<Uid, Arc<Pod>>>,
-    /// The member's runtime drives the connections, because a guest's thread may block or end.
+    /// The member's runtime drives the connections, because a guest's thread may block or exit.
     #[cfg(feature = "redis")]
     io: tokio::runtime::Handle,
 }
@@ -34,7 +35,7 @@ pub struct Pods {
 #[derive(Debug)]
 struct Pod {
     scope: String,
-    /// The name of the server's Secret. `None`: the pod uses the replicated store.
+    /// The name of the server's Secret, or `None` if the pod uses the replicated store.
     secret: Option<String>,
     #[cfg(feature = "redis")]
     server: Server,
@@ -55,7 +56,7 @@ impl Pods {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Closes the connections of a pod that has ended.
+    /// Closes the connections of a pod that has terminated.
     pub(crate) fn forget(&self, uid: &Uid) {
         self.lock().remove(uid);
     }
@@ -65,7 +66,7 @@ impl Pods {
         if let Some(pod) = pods.get(uid) {
             return Ok(Arc::clone(pod));
         }
-        // A last call may arrive after `forget`.
+        // A late call may re-add a pod after `forget`, so drop deleted pods here too.
         pods.retain(|uid, _| view.by_uid(uid).is_some());
         let object = view.by_uid(uid).ok_or(KeyValueError::AccessDenied)?;
         let pod = Pod {
@@ -84,12 +85,13 @@ impl Pods {
         Ok(Bucket::of_pod(view, uid, name)?.in_scope(&self.pod(view, uid)?.scope))
     }
 
-    /// Answers a pod's call from the replicated store.
+    /// Serves a pod's call from the replicated store.
     pub async fn answer_from_store(
         &self,
         (uid, name): (&Uid, &str),
         call: &KeyValueCall,
     ) -> Result<KeyValueAnswer, KeyValueError> {
+        // A worker does not hold the store, so it validates the call and forwards it.
         if self.store.replica.is_worker {
             coracle_key_value::check(call, coracle_key_value::VALUE_BYTES_MAX)?;
             let call = Call::KeyValue(uid.clone(), name.to_owned(), call.clone());
@@ -103,7 +105,8 @@ impl Pods {
         super::answer(&self.store, &|view| self.bucket(view, (uid, name)), call).await
     }
 
-    /// Answers a pod's call. `warn` gets the message of an Event if the pod's server fails.
+    /// Serves a pod's call. If the pod's server fails, `warn` is called with a message for an
+    /// Event.
     pub(crate) async fn answer(
         &self,
         plane: &Arc<DataPlane>,

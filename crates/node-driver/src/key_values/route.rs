@@ -1,5 +1,5 @@
 //! `/coracle/v1/namespaces/NAMESPACE/keyvalues`: the replicated key-value store, for `coracle kv`
-//! and curl. The server has authorized each request.
+//! and curl. The server authorizes each request before it gets here.
 
 use bytes::Bytes;
 use coracle_api::resources::SERVICE_ACCOUNTS;
@@ -13,7 +13,7 @@ use coracle_store::View;
 
 use super::KeyValues;
 
-/// The buckets of a namespace that have keys.
+/// Lists the non-empty buckets of a namespace.
 pub fn list_buckets(store: &KeyValues, namespace: &str) -> BucketList {
     let view = store.replica.view();
     let mut items = Vec::new();
@@ -28,7 +28,7 @@ pub fn list_buckets(store: &KeyValues, namespace: &str) -> BucketList {
     BucketList { items }
 }
 
-/// All keys of a bucket, in order.
+/// Lists all keys of a bucket in sorted order.
 pub async fn list_keys(store: &KeyValues, named: &BucketParameters) -> Result<KeyList, Status> {
     let bucket = bucket(&named.namespace, &named.service_account, &named.bucket)?;
     let keys = keys(store, &bucket).await?;
@@ -47,7 +47,7 @@ pub async fn clear(store: &KeyValues, named: &BucketParameters) -> Result<Delete
     })
 }
 
-/// The response with the value of a key.
+/// Responds with the value of a key.
 pub async fn get(store: &KeyValues, named: KeyParameters) -> Result<Response, Status> {
     let (bucket, key) = bucket_and_key(named)?;
     let absent = Status::failure(
@@ -59,7 +59,7 @@ pub async fn get(store: &KeyValues, named: KeyParameters) -> Result<Response, St
         .await?
         .value()
         .map_err(failure)?;
-    // A guest chose the bytes, so a browser must not take them for a page.
+    // A guest controls these bytes, so a browser must not render them as a page.
     let headers = [
         ("content-type", "application/octet-stream"),
         ("x-content-type-options", "nosniff"),
@@ -116,7 +116,8 @@ async fn call(
         .map_err(failure)
 }
 
-/// All keys of a bucket, in order. The bound of a ServiceAccount ends the pages.
+/// Collects all keys of a bucket in sorted order. The ServiceAccount's quota limits the number of
+/// pages.
 async fn keys(store: &KeyValues, bucket: &Bucket) -> Result<Vec<String>, Status> {
     let mut all = Vec::new();
     let mut after = None;

@@ -1,7 +1,7 @@
 //! A Valkey or Redis server as the backend of a pod's buckets.
 //!
-//! The node dials as the pod, so a Secret leads only to hosts that the pod may reach itself. Each
-//! pod has its own connections.
+//! The node connects as the pod, so a Secret can only point at hosts that the pod may reach itself.
+//! Each pod has its own connections.
 
 mod bounded;
 
@@ -30,11 +30,12 @@ use tokio_util::task::AbortOnDropHandle;
 
 use bounded::Bounded;
 
-/// The connections of a pod. Each has one call at a time, so that each answer has a bound.
+/// The maximum number of connections per pod. Each carries one call at a time, so that the size of
+/// each response can be limited.
 const CONNECTIONS_MAX: usize = 4;
-/// The time of a call, with its wait for a connection.
+/// The timeout of a call, including the wait for a connection.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// The characters of a failure's text, which the server may choose.
+/// The maximum length of an error message in characters, since the server controls its text.
 const FAILURE_CHARS_MAX: usize = 512;
 /// Compare-and-swap. The arguments are the new value and, if the key must exist, the expected one.
 const SWAP: &str = "local found = redis.call('GET', KEYS[1]) \
@@ -54,13 +55,13 @@ pub(super) struct Server {
 #[derive(Debug)]
 struct Connection {
     client: MultiplexedConnection,
-    /// It ends when the server closes the connection.
+    /// The connection's task, which exits when the server closes the connection.
     driver: AbortOnDropHandle<()>,
-    /// The revision of the Secret that led here.
+    /// The revision of the Secret that the connection was opened with.
     secret: Revision,
 }
 
-/// The contents of a server's URL.
+/// A parsed server URL.
 #[derive(Debug)]
 struct Address {
     to: Destination,
@@ -81,8 +82,8 @@ impl Server {
         self.idle.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Makes a call once: a write without an answer may have happened. The outer error says why the
-    /// server cannot be used.
+    /// Performs a call without retrying, because a write that got no response may still have
+    /// happened. The outer error says why the server is unusable.
     pub(super) async fn answer(
         &self,
         (plane, pod, secret): (&Arc<DataPlane>, &Uid, &str),
@@ -105,6 +106,7 @@ impl Server {
                 .object(&key)
                 .cloned()
                 .ok_or("the Secret does not exist")?;
+            // Drop idle connections that have closed, or whose Secret has changed since.
             self.idle()
                 .retain(|idle| idle.secret == secret.revision() && !idle.driver.is_finished());
             let idle = self.idle().pop();
@@ -147,14 +149,14 @@ impl Address {
             .decode(url)
             .ok()
             .and_then(|url| String::from_utf8(url).ok());
-        // The message omits the URL, because it may have a password.
+        // The message omits the URL, because it may contain a password.
         url.and_then(|url| Self::parse(url.trim())).ok_or(
             "its `url` must have the form redis://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE], or rediss://… for TLS",
         )
     }
 
     fn parse(url: &str) -> Option<Self> {
-        // Options would choose another protocol, or turn verification off.
+        // Reject URL options, which could select another protocol or disable verification.
         let (scheme, rest) = url
             .split_once("://")
             .filter(|_| !url.contains(['?', '#']))?;
@@ -215,7 +217,7 @@ async fn connect(
     })
 }
 
-/// Sends the one command of a call.
+/// Sends the single command that implements a call.
 async fn run(
     client: &mut MultiplexedConnection,
     prefix: &str,
@@ -233,11 +235,12 @@ async fn run(
     };
     let done = |()| KeyValueAnswer::Done;
     Ok(Ok(match call {
-        // The server refuses a command without keys.
+        // The server rejects commands without keys.
         KeyValueCall::Get(keys) if keys.is_empty() => KeyValueAnswer::Values(Vec::new()),
         KeyValueCall::Delete(keys) if keys.is_empty() => KeyValueAnswer::Done,
         KeyValueCall::Set(pairs) if pairs.is_empty() => KeyValueAnswer::Done,
-        // A service opens its bucket for each request, so an open connection is proof enough.
+        // A service opens its bucket for every request, so skip the round trip. An open connection
+        // is enough.
         KeyValueCall::Open => KeyValueAnswer::Done,
         KeyValueCall::Get(keys) => values(cmd("MGET").arg(names(keys)).query_async(client).await?),
         KeyValueCall::Delete(keys) => done(cmd("DEL").arg(names(keys)).exec_async(client).await?),

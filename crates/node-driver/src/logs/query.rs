@@ -12,13 +12,13 @@ use super::{InstanceLog, Instances, LogStore, SharedLogs, lock};
 /// Which instance of a container.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Instance {
-    /// The newest.
+    /// The newest instance.
     Current,
-    /// The one before the newest.
+    /// The instance before the newest.
     Previous,
-    /// The first that failed.
+    /// The first instance that failed.
     FirstFailed,
-    /// The so-manieth newest that has ended, from 1.
+    /// The nth most recently terminated instance, counting from 1.
     Ended(usize),
 }
 
@@ -40,7 +40,8 @@ pub struct Reader {
     changes: watch::Receiver<(u64, bool)>,
     /// The number of the next line.
     next: u64,
-    /// The output so far ends inside a line, so the next part gets no timestamp.
+    /// Whether the output so far ends in the middle of a line, in which case the next part gets no
+    /// timestamp.
     in_line: bool,
     since: Option<Timestamp>,
     left: Option<u64>,
@@ -48,7 +49,8 @@ pub struct Reader {
 }
 
 impl LogQuery {
-    /// The query of a request, or a message for the client if its `instance` is invalid.
+    /// Builds the query for a request. The error is a message for the client about an invalid
+    /// `instance`.
     pub fn new(pod: &Uid, container: &str, options: LogOptions) -> Result<Self, String> {
         let instance = match options.instance.as_deref() {
             None if options.previous => Instance::Previous,
@@ -74,7 +76,7 @@ impl LogQuery {
 }
 
 impl LogStore {
-    /// Begins to read; `None` when there is no such instance.
+    /// Starts reading a log. Returns `None` if there is no such instance.
     pub fn read(logs: &SharedLogs, query: LogQuery, now: Now) -> Option<Reader> {
         let shared = logs.instances(&query.pod, &query.container)?;
         let instances = lock(&shared);
@@ -122,7 +124,7 @@ fn select(instances: &Instances, instance: Instance) -> Option<u32> {
     }
 }
 
-/// The number of the first line to send, counting the tail among the selected lines.
+/// Returns the number of the first line to send. `tailLines` counts only the selected lines.
 fn first_line(log: &InstanceLog, query: &LogQuery, since: Option<Timestamp>) -> u64 {
     let Some(tail) = query.options.tail_lines else {
         return log.first;
@@ -153,13 +155,14 @@ fn is_wanted(query: &LogQuery, since: Option<Timestamp>, stream: LogStream, at: 
 }
 
 impl Reader {
-    /// The next piece; `None` at the end. With `follow` it waits for more output until the
-    /// container ends.
+    /// Returns the next chunk, or `None` at the end. With `follow`, waits for more output until the
+    /// container terminates.
     pub async fn next(&mut self) -> Option<Bytes> {
         loop {
             if self.done {
                 return None;
             }
+            // Check for termination before reading, so that the final lines are not missed.
             let (_, ended) = *self.changes.borrow_and_update();
             let piece = self.take();
             self.done = !self.query.options.follow || ended || self.left == Some(0);

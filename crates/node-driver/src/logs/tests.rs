@@ -247,7 +247,7 @@ async fn logs_outlive_the_process() {
         ..LogOptions::default()
     };
     assert_eq!(read(&again, first).await.unwrap(), "before\n");
-    // Where there is no runtime, files are gone when this is done.
+    // Without a tokio runtime, the files are removed before the call returns.
     std::thread::spawn(move || again.pod_deleted(&Uid::from("uid")))
         .join()
         .unwrap();

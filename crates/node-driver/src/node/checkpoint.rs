@@ -1,10 +1,10 @@
-//! Where an agent's checkpoint is kept: one file, replaced as a whole, and sealed because it holds
-//! Secrets.
+//! Stores a node agent's checkpoint in one file, which is replaced as a whole and encrypted because
+//! it holds Secrets.
 
 use coracle_disk::DataDirectory;
 use coracle_node::Checkpoint;
 
-/// Keeps the checkpoint of a node.
+/// Saves the checkpoint of a node.
 #[derive(Clone, Debug)]
 pub struct Keeper {
     directory: DataDirectory,
@@ -12,8 +12,8 @@ pub struct Keeper {
 }
 
 impl Keeper {
-    /// Returns a keeper of the node's file in this directory, and the stored checkpoint. A file
-    /// that cannot be read counts as none: the agent then learns its pods from the API server.
+    /// Opens the node's file in this directory, and returns the stored checkpoint with it. An
+    /// unreadable file counts as missing, and the agent then learns its pods from the API server.
     pub fn open(directory: DataDirectory, node: &str) -> (Self, Option<Checkpoint>) {
         let file = format!("nodes/{node}/checkpoint");
         let found = read(&directory, &file).unwrap_or_else(|why| {

@@ -1,10 +1,10 @@
-//! WebAssembly in pods whose sandbox is Docker's: a guest there has the pod's address, its loopback
-//! and its volumes.
+//! Runs WebAssembly guests in pods with a Docker sandbox. Such a guest shares the pod's address,
+//! loopback interface and volumes.
 //!
-//! The WebAssembly runtime gets the sandbox as a foreign one. For each port of a guest, this module
+//! The WebAssembly runtime treats the sandbox as foreign. For each port of a guest, this module
 //! opens a socket in the pod's network and forwards its clients. A volume is a link to Docker's
-//! folder. `runtimes.rs` asks here which runtime gets a command. This module decides nothing about
-//! pods.
+//! directory. `runtimes.rs` asks this module which runtime gets a command. The module makes no
+//! decisions about pods.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -27,19 +27,20 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_util::compat::FuturesAsyncReadCompatExt as _;
 use tokio_util::sync::CancellationToken;
 
-/// How many connections a port has at a time.
+/// The maximum number of concurrent connections per port.
 const CONNECTIONS_MAX: usize = 1_024;
-/// The kernel counts containers and this process counts guests, so neither can limit their sum.
+/// The kernel accounts for containers and this process accounts for guests, so neither can limit
+/// their sum.
 const NO_SHARED_LIMITS: &str = "spec.resources.limits is not supported where WebAssembly runs beside containers: limit each container";
 
-/// The guests of a node in pods of containers.
+/// A node's guests that run in pods with containers.
 #[derive(Debug)]
 pub(crate) struct Guests {
     host: Arc<dyn RuntimeHost>,
-    /// Where sockets are served.
+    /// The tokio runtime that serves the sockets.
     threads: Handle,
     runtimes: OnceLock<(Weak<WasmRuntime>, Weak<DockerRuntime>)>,
-    /// The pods whose sandbox is Docker's.
+    /// The pods with a Docker sandbox.
     pods: Mutex<BTreeMap<Uid, Pod>>,
 }
 
@@ -50,7 +51,7 @@ struct Pod {
     queue: Option<mpsc::UnboundedSender<RuntimeCommand>>,
     guests: BTreeSet<ContainerId>,
     network: Option<PodNetwork>,
-    /// Waits for the WebAssembly runtime's own part of the sandbox.
+    /// Signaled when the WebAssembly runtime has created its part of the sandbox.
     entering: Option<oneshot::Sender<Result<(), String>>>,
     /// The guests' disk usage outside volumes, held while Docker measures the rest.
     stored: StorageUse,
@@ -59,8 +60,8 @@ struct Pod {
 type Queue = mpsc::UnboundedReceiver<RuntimeCommand>;
 
 impl Guests {
-    /// Without runtimes, which know it: [`Self::begin`] has them. To be made in the async runtime
-    /// that serves sockets.
+    /// Creates the guests without runtimes, because the runtimes need this value first.
+    /// [`Self::begin`] adds them. Call this within the tokio runtime that serves sockets.
     pub(crate) fn new(host: Arc<dyn RuntimeHost>) -> Self {
         Self {
             host,
@@ -71,7 +72,7 @@ impl Guests {
     }
 
     pub(crate) fn begin(&self, wasm: &Arc<WasmRuntime>, docker: &Arc<DockerRuntime>) {
-        // The runtimes are made once.
+        // This cannot fail, because the runtimes are only created once.
         let _ = self
             .runtimes
             .set((Arc::downgrade(wasm), Arc::downgrade(docker)));
@@ -86,7 +87,7 @@ impl Guests {
         self.pods.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Docker makes a sandbox.
+    /// Records that Docker is creating a sandbox.
     pub(crate) fn sandbox(&self, sandbox: &Sandbox) {
         let pod = Pod {
             sandbox: sandbox.clone(),
@@ -99,7 +100,7 @@ impl Guests {
         self.pods().insert(sandbox.pod.clone(), pod);
     }
 
-    /// Whether a pod has guests, or had some.
+    /// Returns whether a pod has ever had guests.
     pub(crate) fn are_in(&self, pod: &Uid) -> bool {
         self.pods().get(pod).is_some_and(|pod| pod.queue.is_some())
     }
@@ -111,7 +112,7 @@ impl Guests {
             .is_some_and(|pod| pod.guests.iter().any(|id| id.container == container))
     }
 
-    /// Takes a command about a guest or a pod with guests, and returns any other command.
+    /// Consumes a command for a guest or a pod with guests, and returns any other command.
     pub(crate) fn take(self: &Arc<Self>, command: RuntimeCommand) -> Option<RuntimeCommand> {
         let mut pods = self.pods();
         let uid = match &command {
@@ -131,7 +132,7 @@ impl Guests {
         let is_for_guests = match &command {
             RuntimeCommand::CreateContainer(spec) => {
                 let is_guest = spec.runtime == Some(RuntimeKind::Wasm);
-                // A retry of a failed creation has the same id.
+                // A retry of a failed creation has the same ID.
                 pod.guests.extend(is_guest.then(|| spec.id.clone()));
                 is_guest
             }
@@ -186,7 +187,8 @@ impl Guests {
                         result: Err(NO_SHARED_LIMITS.into()),
                     });
                 }
-                // Docker's turn comes when the guests' part is done.
+                // The WebAssembly runtime has no part in this sandbox, so go straight to Docker.
+                // Otherwise Docker gets the command after the guests' part is done.
                 RuntimeCommand::RemoveSandbox(_) | RuntimeCommand::MeasureStorage(_)
                     if !has_entered =>
                 {
@@ -198,7 +200,7 @@ impl Guests {
         tracing::trace!(%pod, "a pod with guests is gone");
     }
 
-    /// Has a guest's pod be in the WebAssembly runtime, with the volumes that the guest mounts.
+    /// Sets up a guest's pod in the WebAssembly runtime, with the volumes that the guest mounts.
     async fn prepare(
         &self,
         wasm: &WasmRuntime,
@@ -250,8 +252,8 @@ impl Guests {
         Ok(())
     }
 
-    /// Filters the WebAssembly runtime's events. Events about only its part of a mixed pod stop
-    /// here.
+    /// Filters the WebAssembly runtime's events. Those that only concern its part of a mixed pod
+    /// are not passed on.
     pub(crate) fn told_by_wasm(&self, event: RuntimeEvent) -> Option<RuntimeEvent> {
         let is_of_pods = matches!(
             event,
@@ -296,6 +298,7 @@ impl Guests {
             }
             _ => return Some(event),
         };
+        // The guests' part is done, so it is Docker's turn. Docker's event completes the command.
         drop(pods);
         if let Some((_, docker)) = self.runtimes() {
             docker.command(next);
@@ -303,7 +306,7 @@ impl Guests {
         None
     }
 
-    /// Adds the guests' share to an event of Docker.
+    /// Adds the guests' share to an event from Docker.
     pub(crate) fn told_by_docker(&self, mut event: RuntimeEvent) -> RuntimeEvent {
         match &mut event {
             RuntimeEvent::SandboxRemoved { pod } => _ = self.pods().remove(pod),
@@ -313,7 +316,7 @@ impl Guests {
                     .get_mut(pod)
                     .map(|pod| std::mem::take(&mut pod.stored))
                     .unwrap_or_default();
-                // Its volumes are Docker's own.
+                // Docker has already counted the volumes.
                 used.containers.extend(stored.containers);
                 used.inodes += stored.inodes;
             }
@@ -322,7 +325,8 @@ impl Guests {
         event
     }
 
-    /// The network of a pod is gone with its sandbox: its guests end with it, as its containers do.
+    /// Kills a pod's guests when its network disappears with the sandbox, as happens to its
+    /// containers.
     pub(crate) fn network_lost(&self, pod: &Uid) {
         if let Some(pod) = self.pods().get_mut(pod)
             && pod.network.take().is_some()
@@ -398,7 +402,7 @@ async fn accept(
     accept::connections(&listener, CONNECTIONS_MAX, &closed, serve).await;
 }
 
-/// The same for datagrams.
+/// Forwards a port's datagrams to its guest until the port closes.
 async fn receive(
     wasm: Weak<WasmRuntime>,
     pod: Uid,
@@ -425,7 +429,8 @@ async fn join(wasm: &WasmRuntime, spec: StreamSpec, client: accept::Connection) 
     let _ = client.socket().set_nodelay(true);
     match wasm.serve(&spec, Box::pin(Socket::new(client))) {
         Ok(serving) => {
-            // No other endpoint can take a connection that the guest returns.
+            // If the guest hands the connection back, drop it, because no other endpoint can take
+            // it.
             drop(serving.await);
             Ok(())
         }

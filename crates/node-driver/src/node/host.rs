@@ -1,5 +1,5 @@
-//! The host of a node's runtime: events go to the loop, output to the logs, connections to the
-//! dialer.
+//! The host of a node's runtime. It sends events to the node loop, output to the logs, and
+//! connections to the dialer.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock, Weak};
@@ -19,8 +19,8 @@ use super::News;
 use crate::key_values::pods::Pods;
 use crate::logs::LogStore;
 
-/// The host of one node's runtime. Its reference to the data plane is weak, because the data plane
-/// has the runtime.
+/// The host of one node's runtime. It holds the data plane weakly, because the data plane owns the
+/// runtime.
 #[derive(Debug)]
 pub struct Host {
     pub node: String,
@@ -29,7 +29,7 @@ pub struct Host {
     pub options: Arc<coracle_apiserver::ServerOptions>,
     pub key_values: Arc<Pods>,
     pub data_plane: Weak<DataPlane>,
-    /// The runtime of the host's functions, where the node has some.
+    /// The runtime of the host's functions, if the node has any.
     pub functions: OnceLock<Weak<FunctionRuntime>>,
 }
 
@@ -63,7 +63,7 @@ impl RuntimeHost for Host {
                 self.logs.sandbox_removed(pod);
                 self.key_values.forget(pod);
             }
-            // The agent takes one report for the whole node.
+            // The agent expects one report for the whole node, so add the functions' usage.
             RuntimeEvent::Stats(usage) => {
                 usage.extend(
                     self.functions
@@ -75,7 +75,7 @@ impl RuntimeHost for Host {
             }
             _ => {}
         }
-        // The loop is gone only when the process is.
+        // Sending only fails when the process is shutting down.
         let _ = self.news.send(News::agent(
             self.node.as_str(),
             coracle_node::Input::Runtime(event),

@@ -2,8 +2,8 @@
 //! are merged.
 //!
 //! The agent (`coracle-node`) chooses the runtime of each sandbox and container. This module
-//! remembers the choice, and `guests.rs` puts WebAssembly into Docker's sandboxes. This module also
-//! looks up an image's runtime in the stores. If both stores have the name, the WebAssembly store
+//! remembers that choice, and `guests.rs` runs WebAssembly in Docker's sandboxes. This module also
+//! determines an image's runtime from the stores. If both have the name, the WebAssembly store
 //! wins.
 
 use std::collections::BTreeMap;
@@ -27,12 +27,12 @@ use super::guests::Guests;
 /// The state needed to merge the reports of a node's runtimes.
 #[derive(Debug)]
 pub struct Known {
-    /// Which runtime made a pod's sandbox, from its creation to its removal.
+    /// The runtime that created each existing pod sandbox.
     pods: Mutex<BTreeMap<Uid, RuntimeKind>>,
-    /// The last measurement of each.
+    /// The latest usage report of each runtime.
     usage: Mutex<BTreeMap<RuntimeKind, BTreeMap<String, Usage>>>,
-    /// Pulls of images that may be for either, which the WebAssembly runtime was asked for first;
-    /// Docker is asked with these next.
+    /// Pulls whose runtime is unknown. The WebAssembly runtime tries first, and Docker gets these
+    /// commands if it fails.
     either: Mutex<BTreeMap<PullId, RuntimeCommand>>,
     /// The WebAssembly runtime's errors for the pulls that Docker now tries.
     refused: Mutex<BTreeMap<PullId, String>>,
@@ -49,7 +49,7 @@ impl Known {
         self.pods.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Nothing yet. To be made in the async runtime that serves sockets.
+    /// Creates the empty state. Call this within the tokio runtime that serves sockets.
     pub fn new(host: Arc<dyn RuntimeHost>) -> Self {
         Self {
             pods: Mutex::default(),
@@ -60,8 +60,7 @@ impl Known {
         }
     }
 
-    /// Asks Docker for an image that the WebAssembly runtime could not have; whether there is one
-    /// to ask.
+    /// Retries with Docker a pull that failed in the WebAssembly runtime. Returns whether it did.
     fn ask_docker(&self, pull: PullId, why: &ImageError) -> bool {
         let command = lock(&self.either).remove(&pull);
         let (Some(command), Some((_, docker))) = (command, self.guests.runtimes()) else {
@@ -77,7 +76,8 @@ impl Known {
         true
     }
 
-    /// The runtime of a pod. An unknown pod goes to the runtime where a lookup is free.
+    /// Returns the runtime of a pod. An unknown pod goes to the WebAssembly runtime, where a lookup
+    /// costs nothing.
     fn of(&self, pod: &Uid) -> RuntimeKind {
         self.pods().get(pod).copied().unwrap_or(RuntimeKind::Wasm)
     }
@@ -107,6 +107,7 @@ impl RuntimeHost for Part {
                 );
             }
             RuntimeEvent::SandboxRemoved { pod } => _ = self.known.pods().remove(pod),
+            // The agent expects one report per node, so merge in the other runtime's latest.
             RuntimeEvent::Stats(usage) => {
                 let mut all = self
                     .known
@@ -209,7 +210,8 @@ impl Runtimes {
     fn runtime(&self, kind: RuntimeKind) -> &dyn Runtime {
         match kind {
             RuntimeKind::Container => &*self.docker,
-            // Only a checkpoint of a host that has lost its functions leads a function here.
+            // A function only ends up here from the checkpoint of a host that no longer has
+            // functions.
             RuntimeKind::Wasm | RuntimeKind::Function => &*self.wasm,
         }
     }
@@ -218,8 +220,8 @@ impl Runtimes {
         self.runtime(self.known.of(pod))
     }
 
-    /// Gets an image whose runtime is unknown: checks both stores, then asks each runtime to pull
-    /// it.
+    /// Pulls an image whose runtime is unknown. Checks both stores first, and then asks each
+    /// runtime in turn.
     fn pull(&self, pull: PullId, image: String, policy: PullPolicy, command: RuntimeCommand) {
         let wasm = Arc::clone(&self.wasm);
         let docker = Arc::clone(&self.docker);
@@ -264,7 +266,8 @@ impl Runtime for Runtimes {
             } => {
                 return self.pull(*pull, image.clone(), *policy, command.clone());
             }
-            // Image collection covers only the node's own store, because Docker's has other users.
+            // Image garbage collection only covers the node's own store, because Docker's has other
+            // users.
             RuntimeCommand::ListImages
             | RuntimeCommand::RemoveImage(_)
             | RuntimeCommand::MeasureClaims { .. } => &*self.wasm,
@@ -272,8 +275,8 @@ impl Runtime for Runtimes {
                 runtime: Some(runtime),
                 ..
             } => self.runtime(*runtime),
-            // A Wasm container ends with the process that ran it: only the Engine has some from
-            // before.
+            // WebAssembly containers exit with their process, so only the Engine can have
+            // containers from an earlier one.
             RuntimeCommand::ListExisting => &*self.docker,
             RuntimeCommand::CreateSandbox(sandbox) => {
                 self.known
@@ -303,6 +306,7 @@ impl Runtime for Runtimes {
         if !self.known.guests.are_in(pod) {
             return self.of_pod(pod).open(spec);
         }
+        // In a mixed pod, either a guest or a container may listen on the port.
         let guest = self.wasm.open(spec.clone());
         let docker = Arc::clone(&self.docker);
         Box::pin(async move {

@@ -1,4 +1,4 @@
-//! Pushes images, and finds the current user's logins for registries in Docker's configuration.
+//! Pushes images, and finds the current user's registry credentials in Docker's configuration.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -10,18 +10,18 @@ use docker_credential::{CredentialRetrievalError, DockerCredential};
 
 use super::Registries;
 
-/// How long a credential helper may take: it may prompt an absent user.
+/// How long a credential helper may take. It might prompt a user who is not there.
 const HELPER_WAIT: Duration = Duration::from_secs(10);
-/// The name that docker's files have for its own registry.
+/// The name of Docker Hub in Docker's configuration files.
 const DOCKER_HUB: &str = "https://index.docker.io/v1/";
 
-/// Pushes a WebAssembly module or component, binary or text, and returns the manifest's digest. The
-/// artifact has the type `application/vnd.wasm.config.v0+json`. Docker's configuration gives the
-/// login.
+/// Pushes a WebAssembly module or component in binary or text format, and returns the manifest's
+/// digest. The artifact has the type `application/vnd.wasm.config.v0+json`. Credentials come from
+/// Docker's configuration.
 ///
 /// # Errors
 ///
-/// When the name is invalid, the bytes are not WebAssembly, or the registry refuses them.
+/// Fails if the name is invalid, the bytes are not WebAssembly, or the registry rejects them.
 pub async fn push_image(
     name: &str,
     bytes: &[u8],
@@ -36,7 +36,8 @@ pub async fn push_image(
     pushed.map_err(|error| Error::new(ErrorKind::Invalid, error.to_string()))
 }
 
-/// The current user's logins for an image, from Docker's configuration and credential helpers.
+/// Returns the current user's credentials for an image, from Docker's configuration and credential
+/// helpers.
 pub(crate) async fn user_logins(image: &str) -> Vec<Login> {
     let image = image.to_owned();
     let asked = tokio::task::spawn_blocking(move || docker_logins(&image));
@@ -93,7 +94,7 @@ fn docker_logins(image: &str) -> Vec<Login> {
             CredentialRetrievalError::NoCredentialConfigured
             | CredentialRetrievalError::ConfigNotFound,
         ) => {}
-        // A helper's output may hold a secret.
+        // Do not log the helper's output, because it may contain a secret.
         Err(CredentialRetrievalError::HelperFailure { helper, .. }) => {
             tracing::debug!(
                 helper,

@@ -1,4 +1,4 @@
-//! A node's last reading in the formats of a kubelet, under the names of its series.
+//! Renders a node's last reading in the kubelet's formats, with the kubelet's metric names.
 
 use std::collections::BTreeMap;
 use std::fmt::{Display, Write as _};
@@ -13,14 +13,16 @@ use serde_json::{Value, json};
 
 use super::{Book, Reading};
 
-/// The pages that a member also serves at its own port. There, `/metrics` has the member's series.
+/// The paths that a member also serves on its own port, where `/metrics` has the member's own
+/// metrics.
 pub const OWN_PATHS: [&str; 3] = ["/metrics/cadvisor", "/metrics/resource", "/stats/summary"];
 
-/// The usage of each pod's containers, by their names.
+/// The usage of each pod's containers, by container name.
 type Pods<'a> = BTreeMap<&'a str, BTreeMap<&'a str, &'a Usage>>;
 
 impl Book {
-    /// The page at a kubelet's path. It has no containers until the node's second heartbeat.
+    /// Renders the page at a kubelet path. It lists no containers until the node's second
+    /// heartbeat.
     pub fn page(&self, view: &View, node: &str, path: &str, now: Now) -> Result<Response, Status> {
         let (last, rates) = self
             .nodes()
@@ -39,7 +41,7 @@ impl Book {
                 pods.entry(pod).or_default().insert(name, usage);
             }
         }
-        // One pod at a time is decoded, because a node may have ten thousand.
+        // Decode one pod at a time, because a node may have 10,000.
         let objects = pods
             .iter()
             .filter_map(|(uid, usage)| Some((view.by_uid(&Uid::from(*uid))?.value(None), usage)));
@@ -114,8 +116,8 @@ impl Reading {
     }
 }
 
-/// Samples in Prometheus' text format. prometheus-client writes no timestamps, and without them a
-/// rate over these readings would jump.
+/// Samples in Prometheus' text format. This does not use prometheus-client, which writes no
+/// timestamps. Without them, a rate over these readings would jump.
 struct Series {
     at: Timestamp,
     families: BTreeMap<String, String>,
@@ -174,7 +176,7 @@ impl Series {
             .chain(spec.init_containers())
             .chain(spec.ephemeral_containers());
         let container = containers.find(|container| container.name() == name);
-        // An image's name may be any text, and the format has only three escapes.
+        // An image name can be any string, but the format only has three escape sequences.
         let image = container
             .map_or("", Container::image)
             .replace(|letter: char| !letter.is_ascii_graphic(), "?");

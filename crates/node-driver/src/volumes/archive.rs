@@ -1,8 +1,8 @@
-//! The files of a volume as one stream: a tar archive with the folder `files`, and then the file
+//! A volume's files as one stream: a tar archive with the directory `files`, followed by the file
 //! `summary`.
 //!
-//! A pod may change the folder while it is read, and may be hostile. So all paths resolve inside
-//! the folder, and no link is followed.
+//! A pod may change the directory while it is being read, and may be hostile. All paths therefore
+//! resolve inside the directory, and symlinks are never followed.
 
 mod contents;
 mod entries;
@@ -22,49 +22,49 @@ use tar::{EntryType, Header};
 use self::contents::{Checksum, Contents};
 use self::entries::Reader;
 
-/// The names at the top of an archive.
+/// The top-level names in an archive.
 pub(crate) const FILES: &str = "files";
 const SUMMARY: &str = "summary";
 
-/// The most bytes of an archive. The holes of sparse files do not count.
+/// The maximum size of an archive, in bytes. Holes in sparse files do not count.
 pub(crate) const BYTES_MAX: u64 = 1 << 40;
-/// The most files, folders and links of a volume.
+/// The maximum number of files, directories and links in a volume.
 const ENTRIES_MAX: usize = 4_000_000;
-/// The longest path in a volume. With the path of a data directory it must stay below the system's
-/// bound.
+/// The maximum length of a path in a volume. Together with the data directory's path, it must stay
+/// below the OS limit.
 const PATH_BYTES_MAX: usize = 3_000;
-/// The largest summary.
+/// The maximum size of a summary, in bytes.
 const SUMMARY_BYTES_MAX: u64 = 64 << 10;
 
-/// The end of an archive.
+/// The last entry of an archive.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Summary {
     /// The SHA-256 digest of all paths, contents and links.
     checksum: String,
-    /// Whether the folder changed while it was read. The archive may then mix the states of several
-    /// moments.
+    /// Whether the directory changed while it was being read, in which case the archive may be
+    /// inconsistent.
     pub(crate) has_changed: bool,
-    /// Two of the files' owners at most, besides the member's own user.
+    /// Up to two of the files' owners, other than the member's own user.
     owners: BTreeSet<u32>,
-    /// Why the archive is incomplete. A stream between members could not carry the reason
-    /// otherwise.
+    /// Why the archive is incomplete. A stream between members has no other way to carry the
+    /// reason.
     error: Option<String>,
 }
 
-/// An error with its cause, which the tar library leaves out.
+/// Formats an error with its cause, which the tar library omits.
 pub(crate) fn sentence(error: &io::Error) -> String {
     error
         .source()
         .map_or_else(|| error.to_string(), |cause| format!("{error}: {cause}"))
 }
 
-/// Writes the archive of a folder. It keeps modes, owners, times of files, links, and holes. It
-/// leaves out sockets, pipes and devices.
+/// Writes an archive of a directory. It preserves modes, owners, file times, links and holes, and
+/// skips sockets, pipes and devices.
 ///
 /// # Errors
 ///
-/// Only when `out` fails. The summary has any other failure.
+/// Fails only if `out` does. Any other failure is recorded in the summary.
 pub(crate) fn pack(folder: &Path, out: &mut dyn Write) -> io::Result<Summary> {
     pack_with(folder, out, Checksum::new())
 }
@@ -116,6 +116,7 @@ fn add_files(
                 .unwrap_or_default()
                 .as_secs(),
         );
+        // A later name for the same inode is stored as a hard link to the first.
         let first = inode
             .filter(|_| found.is_file())
             .map(|inode| first_names.entry(inode));
@@ -161,12 +162,13 @@ fn add_files(
         }
     })?;
     summary.checksum = sum.finish();
+    // Walk the tree a second time to detect changes that a pod made during the copy.
     summary.has_changed = walk(&top, |_, _| Ok(()))? != before;
     Ok(())
 }
 
-/// Visits a folder and all below it, in the order of their names. Returns a digest of their names,
-/// sizes and times.
+/// Visits a directory and everything below it in name order. Returns a digest of the names, sizes
+/// and times.
 fn walk(
     top: &Dir,
     mut visit: impl FnMut(&Path, &Metadata) -> io::Result<()>,
@@ -198,12 +200,13 @@ fn walk(
                 }
                 waiting.push(inner);
             }
+            // Sort in reverse, because the entries are popped from the end.
             waiting[first..].sort_by(|a, b| b.cmp(a));
             Ok(())
         };
         match step() {
-            // A pod has removed it. That changed the time of its folder, so the second walk
-            // notices.
+            // A pod removed the entry. That changed its directory's modification time, so the
+            // second walk notices.
             Err(error) if error.kind() == io::ErrorKind::NotFound && path != Path::new(".") => {}
             Err(error) => {
                 return Err(io::Error::new(
@@ -217,8 +220,8 @@ fn walk(
     Ok(stamps.finish().as_ref().to_vec())
 }
 
-/// A path for a digest. It goes by components, because an archive does not keep a `.` or a double
-/// `/`.
+/// Encodes a path for a digest. It works on components, because an archive does not preserve `.` or
+/// a double `/`.
 fn path_bytes(path: &Path) -> Vec<u8> {
     let mut bytes = Vec::new();
     for part in path.components().filter(|part| *part != Component::CurDir) {
@@ -229,16 +232,16 @@ fn path_bytes(path: &Path) -> Vec<u8> {
     bytes
 }
 
-/// Unpacks an archive into the new folder `staging`, reads the files again, and compares them with
-/// the summary. They are then in [`FILES`] below `staging`. Nothing is left after a failure.
+/// Unpacks an archive into the new directory `staging`, then rereads the files and verifies them
+/// against the summary. They end up in [`FILES`] under `staging`. A failure leaves nothing behind.
 pub(crate) fn unpack(archive: impl Read, staging: &Path) -> io::Result<Summary> {
     remove_dir(staging)?;
     create_private_dir(staging)?;
     let verified = Reader::new(archive)
         .unpack(staging)
         .and_then(|has_sparse_files| {
-            // A worker may be the sender, and a link would make another folder of this machine the
-            // volume.
+            // The sender may be a worker, and a symlink here would turn another directory on this
+            // machine into the volume.
             let found = |name| staging.join(name).symlink_metadata().ok();
             found(SUMMARY)
                 .filter(std::fs::Metadata::is_file)
@@ -270,7 +273,7 @@ pub(crate) fn unpack(archive: impl Read, staging: &Path) -> io::Result<Summary> 
     verified.inspect_err(|_| drop(remove_dir(staging)))
 }
 
-/// The summary of a complete archive.
+/// Reads the summary of an archive, and fails if the archive is incomplete.
 pub(crate) fn summary(archive: impl Read) -> io::Result<Summary> {
     let mut reader = Reader::new(archive);
     for entry in reader.entries()? {
@@ -293,12 +296,12 @@ fn incomplete() -> io::Error {
     io::Error::other("the archive of the files is incomplete")
 }
 
-/// What only Unix knows of a file.
+/// The Unix-specific metadata of a file.
 struct Facts {
     mode: u32,
     /// The user and the group.
     owner: (u32, u32),
-    /// The device and the inode of a file with several names.
+    /// The device and inode, if the file has several hard links.
     inode: Option<(u64, u64)>,
 }
 
@@ -332,8 +335,8 @@ fn own_user() -> u32 {
     0
 }
 
-/// Opens a regular file. A pod may have put a pipe in its place, and opening that would wait for a
-/// writer.
+/// Opens a regular file without blocking. A pod may have replaced it with a pipe, which would block
+/// until there is a writer.
 fn open(top: &Dir, path: &Path) -> io::Result<cap_std::fs::File> {
     let mut options = OpenOptions::new();
     #[cfg(unix)]

@@ -1,11 +1,11 @@
-//! Node-pressure eviction: from measurements of the machine to the Node's conditions, and to the
-//! pod that has to go.
+//! Node-pressure eviction. Measurements of the machine determine the Node's conditions and which
+//! pod to evict.
 //!
-//! At a shortage the node asks for the pods' usage and collects unused images. If the shortage
-//! lasts, it evicts one pod, waits for its cleanup, and begins again.
+//! When a resource runs short, the node measures the pods' usage and removes unused images. If the
+//! shortage persists, it evicts one pod, waits for its cleanup, and starts over.
 //!
-//! Source of the ranking and the texts: the kubelet's eviction manager. Unlike a kubelet, the node
-//! spares a pod whose end cannot help.
+//! The ranking and messages come from the kubelet's eviction manager. Unlike the kubelet, the node
+//! spares pods whose eviction would not help.
 
 mod files;
 
@@ -26,15 +26,16 @@ use crate::spec::pod_spec::PodView;
 use crate::volume::claim;
 use crate::{Signal, Supplies, node_status, reasons};
 
-/// How long a shortage must last to count. A guest that the runtime kills for its memory causes a
-/// shorter one.
+/// How long a shortage must last to count. This ignores the brief spike from a guest that the
+/// runtime kills for exceeding its memory.
 const SHORTAGE_MIN: Duration = Duration::from_secs(1);
 /// How long a condition stays after the last shortage (`evictionPressureTransitionPeriod`), so that
 /// it does not flap.
 const TRANSITION_PERIOD: Duration = Duration::from_mins(5);
 /// The longest wait for the pods' disk usage, and for the cleanup of an evicted pod.
 const WAIT_MAX: Duration = Duration::from_secs(30);
-/// The pause after a round without a pod to evict, because each round reads all the pods' folders.
+/// The pause after a round that found no pod to evict. Rounds are expensive, because they scan all
+/// pods' directories.
 const PAUSE: Duration = Duration::from_secs(10);
 
 /// A signal below its threshold.
@@ -45,16 +46,16 @@ struct Shortage {
     available: u64,
 }
 
-/// The subject of a measurement of a pod's files.
+/// Which of a pod's files a measurement covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Files {
-    /// The files that go with the pod.
+    /// The files that are deleted with the pod.
     Ephemeral,
-    /// The files of its claims, which stay.
+    /// The files in the pod's PersistentVolumeClaims, which outlive it.
     Claims,
 }
 
-/// The state of the relief of one signal.
+/// The phase of the current eviction round for one signal.
 #[derive(Debug)]
 enum Round {
     /// The node has asked for the pods' usage.
@@ -64,11 +65,11 @@ enum Round {
     },
     /// The node waits for the cleanup of an evicted pod.
     Evicting { since: Instant, pod: Uid },
-    /// No pod could help.
+    /// No pod's eviction would help.
     Pausing { since: Instant },
 }
 
-/// The relief of one signal, from the start of its shortage to the end.
+/// The eviction state of one signal for the duration of a shortage.
 #[derive(Debug)]
 struct Relief {
     round: Round,
@@ -76,24 +77,24 @@ struct Relief {
     files: PodFiles,
 }
 
-/// The eviction manager. Measurements alone drive it, so it needs no timer.
+/// The eviction manager. It is driven only by measurements, so it needs no timer.
 #[derive(Debug, Default)]
 pub(super) struct Eviction {
-    /// The signals that were short at the last measurement.
+    /// The signals that were below their threshold at the last measurement.
     reliefs: BTreeMap<Signal, Relief>,
-    /// When each condition of the Node last had a lasting shortage.
+    /// When each Node condition last had a sustained shortage.
     last_short: BTreeMap<&'static str, Instant>,
 }
 
 impl Eviction {
-    /// Takes a measurement, updates the node's pressure, and evicts at most one pod.
+    /// Handles a measurement, updates the node's pressure conditions, and evicts at most one pod.
     pub(super) fn measured(
         &mut self,
         supplies: &Supplies,
         (pods, images, usage): (&mut Pods, &mut ImageCollector, &BTreeMap<String, Usage>),
         context: &mut Context<'_>,
     ) {
-        // A round before the takeover of the pods would miss them, and then pause.
+        // A round that started before the pods were adopted would miss them and then pause.
         if !pods.has_begun() {
             return;
         }
@@ -132,13 +133,15 @@ impl Eviction {
             if !matches!(round, Round::Measuring { since, .. } if now < since + SHORTAGE_MIN) {
                 self.last_short.insert(signal.condition(), now);
                 round = match round {
+                    // Decide once all measurements are in and image cleanup is done, or after the
+                    // timeout.
                     Round::Measuring { since, awaited }
                         if !is_evicting
                             && (now >= since + WAIT_MAX
                                 || (awaited.is_empty() && !images.is_reclaiming())) =>
                     {
-                        // It takes a second measurement to see which pod fills a claim, or keeps
-                        // creating files.
+                        // A second measurement is needed to see which pod is filling a claim or
+                        // keeps creating files.
                         let needs_growth = files.has_claims() || signal == Signal::Inodes;
                         if std::mem::take(&mut is_first_round) && needs_growth {
                             begin(signal, pods, images, context)
@@ -177,19 +180,20 @@ impl Eviction {
         context.shared.pressure = self.last_short.keys().copied().collect();
     }
 
-    /// Takes the disk usage of a pod.
+    /// Records a pod's ephemeral storage usage.
     pub(super) fn storage_measured(&mut self, pod: &Uid, used: &StorageUse) {
         self.awaiting(pod, Files::Ephemeral)
             .for_each(|files| files.set_ephemeral(pod, used));
     }
 
-    /// Takes the disk usage of a pod's claims.
+    /// Records the disk usage of a pod's claims.
     pub(super) fn claims_measured(&mut self, pod: &Uid, used: &ClaimsUse) {
         self.awaiting(pod, Files::Claims)
             .for_each(|files| files.set_claims(pod, used));
     }
 
-    /// The records of the rounds that have waited for this measurement. They wait no longer.
+    /// Marks a measurement as received, and returns the records of the rounds that were waiting for
+    /// it.
     fn awaiting(&mut self, pod: &Uid, files: Files) -> impl Iterator<Item = &mut PodFiles> {
         let measurement = (pod.clone(), files);
         self.reliefs.values_mut().filter_map(move |relief| {
@@ -201,8 +205,8 @@ impl Eviction {
     }
 }
 
-/// Asks for the pods' usage, and for the removal of unused images where they take the short
-/// resource.
+/// Starts a round. It requests the pods' usage, and the removal of unused images if that could free
+/// the scarce resource.
 fn begin(
     signal: Signal,
     pods: &Pods,
@@ -236,8 +240,8 @@ fn begin(
     }
 }
 
-/// The pods whose end may free a signal's resource or stop its consumption, each with its use of
-/// the resource.
+/// Returns the pods whose eviction may free the resource or stop its consumption, with each pod's
+/// usage.
 fn suspects(
     shortage: Shortage,
     pods: &Pods,
@@ -255,6 +259,7 @@ fn suspects(
     }
     let mut used = BTreeMap::<Uid, u64>::new();
     for (container, usage) in usage {
+        // The part of the key before the slash is the pod's UID.
         let sum = used
             .entry(container.split('/').next().unwrap_or_default().into())
             .or_default();
@@ -268,8 +273,8 @@ fn suspects(
     used
 }
 
-/// Evicts the first pod of the ranking: pods above their request, then by lowest priority, then by
-/// largest excess.
+/// Evicts the top-ranked pod. Pods that exceed their request come first, then those with the lowest
+/// priority, then those with the largest excess.
 fn evict(
     shortage: Shortage,
     pods: &mut Pods,

@@ -1,5 +1,5 @@
-//! The pods of a node: their workers, which worker an input goes to, and when each wants to be
-//! woken.
+//! The pods of a node. This module owns their workers, routes inputs to them, and schedules their
+//! wakeups.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,15 +17,14 @@ use crate::pod_worker::PodWorker;
 use crate::spec::pod_spec::PodView;
 use crate::{Checkpoint, PodCheckpoint, RequestId, admission, reasons};
 
-/// How long checkpointed pods wait for the API server, which may want other pods by now. Then they
-/// run without it.
+/// How long checkpointed pods wait for the API server, whose desired state may have changed. After
+/// that they start without it.
 const API_WAIT: Duration = Duration::from_secs(5);
 
-/// How many pods are advanced in one step at most, so that a step stays short; the others have
-/// their turn in the next.
+/// The maximum number of pods advanced in one step, which keeps steps short. The rest wait for the
+/// next step.
 const ADVANCED_MAX: usize = 16;
 
-/// The pods.
 #[derive(Debug)]
 pub(super) struct Pods {
     workers: BTreeMap<Uid, Box<PodWorker>>,
@@ -34,34 +33,34 @@ pub(super) struct Pods {
     touched: Touched,
     /// The pods' total requests.
     ledger: admission::Ledger,
-    /// The pods whose resize waits for room, the highest priority and then the oldest request
-    /// first.
+    /// The pods whose resize is waiting for resources, ordered by highest priority and then by
+    /// oldest request.
     deferred: Vec<Uid>,
     /// The time of the last step.
     now: Instant,
-    /// The checkpoints of pods, until their workers exist.
+    /// The checkpoints of pods whose workers have not been created yet.
     kept: Vec<PodCheckpoint>,
     /// When checkpointed pods start without an API server.
     offline_at: Instant,
-    /// Pods that the API server told of before workers could be made.
+    /// Pods received from the API server that have no worker yet.
     arrived: BTreeMap<Uid, Arc<PodView>>,
-    /// The runtime's containers at the start; `None` until it reports them.
+    /// The containers that the runtime had at startup, or `None` until it reports them.
     existing: Option<BTreeMap<ContainerId, ExistingContainer>>,
-    /// Whether a listing has ever completed, and whether one is in progress.
+    /// Whether a listing has ever completed.
     synced: bool,
     listing: bool,
-    /// Whether the agent has looked for surplus pods.
+    /// Whether the agent has compared the first listing with the pods that it is running.
     compared: bool,
-    /// The pods seen during a listing. At the start they stay until the agent has compared them
-    /// with the running ones.
+    /// The pods seen during a listing. At startup they are kept until the agent has compared them
+    /// with the running pods.
     seen: BTreeSet<Uid>,
     /// The objects seen during a listing. The agent forgets all others.
     seen_objects: BTreeSet<ObjectKey>,
-    /// Pods that are removed before the node is Ready.
+    /// Leftover pods that must be removed before the node becomes Ready.
     leftovers: BTreeSet<Uid>,
 }
 
-/// Pods of which something may have changed.
+/// The pods whose state may have changed.
 #[derive(Debug, Default)]
 struct Touched {
     /// The pods to advance.
@@ -113,24 +112,25 @@ impl Pods {
         }
     }
 
-    /// The agent begins.
+    /// Starts the wait for the API server.
     pub(super) fn begin(&mut self, now: Instant) {
         self.offline_at = now + API_WAIT;
     }
 
-    /// Whether the runtime has reported and no pod waits for adoption. Until then a checkpoint has
-    /// nothing new.
+    /// Returns whether the runtime has reported its containers and all checkpointed pods are
+    /// adopted. Until then there is nothing new to checkpoint.
     pub(super) fn has_begun(&self) -> bool {
         self.existing.is_some() && self.kept.is_empty()
     }
 
-    /// Whether all surplus pods are removed.
+    /// Returns whether all leftover pods have been removed.
     pub(super) fn is_clean(&self) -> bool {
         self.compared && self.leftovers.is_empty()
     }
 
-    /// Whether a node that was silent waits for a deleted pod. Its taint stays meanwhile, so it
-    /// must not wait if that could evict another pod.
+    /// Returns whether a node that was unreachable should wait for its deleted pods to stop before
+    /// it reports Ready. The taint stays in the meantime, so the node must not wait if that could
+    /// evict another pod.
     pub(super) fn delay_return(&self) -> bool {
         let taint = Taint {
             key: UNREACHABLE.into(),
@@ -147,7 +147,7 @@ impl Pods {
             && self.workers.values().all(|worker| is_safe(worker))
     }
 
-    /// Advances every pod.
+    /// Marks every pod to be advanced.
     pub(super) fn touch_all(&mut self) {
         for uid in self.workers.keys() {
             self.touched.insert(uid.clone());
@@ -160,7 +160,7 @@ impl Pods {
             .any(|worker| worker.has_running_container())
     }
 
-    /// The pods whose use of the disk is to be measured.
+    /// Returns the pods whose disk usage must be measured to enforce a limit.
     pub(super) fn limiting_storage(&self) -> impl Iterator<Item = &Uid> {
         self.workers
             .iter()
@@ -168,8 +168,8 @@ impl Pods {
             .map(|(uid, _)| uid)
     }
 
-    /// The pods that an eviction could end. A stopping pod is among them, because its grace period
-    /// may be long.
+    /// Returns the pods that can be evicted. This includes terminating pods, because their grace
+    /// period may be long.
     pub(super) fn evictable(&self) -> impl Iterator<Item = &PodView> {
         self.workers
             .values()
@@ -177,14 +177,14 @@ impl Pods {
             .map(|worker| worker.pod())
     }
 
-    /// Whether a pod's containers and files are gone.
+    /// Returns whether a pod's containers and files have been removed.
     pub(super) fn is_cleaned_up(&self, uid: &Uid) -> bool {
         self.workers
             .get(uid)
             .is_none_or(|worker| worker.is_cleaned_up())
     }
 
-    /// The ids of the images that containers have.
+    /// Returns the IDs of the images that containers are using.
     pub(super) fn images(&self) -> BTreeSet<String> {
         self.workers
             .values()
@@ -202,13 +202,14 @@ impl Pods {
             .min()
     }
 
-    /// A pod changed in the API.
+    /// Handles a watch event for a pod.
     pub(super) fn watch(&mut self, object: &Arc<Object>, deleted: bool, context: &mut Context<'_>) {
         let mut worker = object
             .metadata()
             .uid
             .as_ref()
             .and_then(|uid| self.workers.get_mut(uid));
+        // Skip the echo of the worker's own write, which tells it nothing new.
         if self.compared
             && !self.listing
             && !deleted
@@ -219,7 +220,7 @@ impl Pods {
             return;
         }
         let known = worker.as_ref().map(|worker| worker.pod());
-        // A listing repeats every pod, and must not decode the unchanged ones.
+        // A listing repeats every pod, so avoid decoding the unchanged ones.
         if let Some(known) =
             known.filter(|known| self.listing && !deleted && known.object == *object)
         {
@@ -246,13 +247,15 @@ impl Pods {
             (Some(worker), false) if worker.pod().revision <= pod.revision => {
                 worker.update(pod, context);
             }
+            // The worker already has a newer revision.
             (Some(_), false) => {}
             (None, true) => _ = self.arrived.remove(&uid),
             (None, false) => _ = self.arrived.insert(uid, pod),
         }
     }
 
-    /// An object that pods may read changed. A pod reads a volume through its claim.
+    /// Notifies the pods that read a changed object. For a PersistentVolume, those are the pods
+    /// that use its claim.
     pub(super) fn object_changed(&mut self, object: &Object, is_known: bool) {
         if self.listing {
             self.seen_objects.insert(object.key().clone());
@@ -280,7 +283,7 @@ impl Pods {
         }
     }
 
-    /// Ends the back-off of the containers that wait for the image of this canonical name.
+    /// Ends the backoff of the containers that are waiting for the image with this canonical name.
     pub(super) fn image_changed(&mut self, name: &str, now: Instant) {
         for (uid, worker) in &mut self.workers {
             if worker.image_changed(name, now) {
@@ -289,7 +292,7 @@ impl Pods {
         }
     }
 
-    /// Makes every pod's tokens due.
+    /// Makes every pod's tokens due for renewal.
     pub(super) fn renew_tokens(&mut self, now: Instant) {
         for (uid, worker) in &mut self.workers {
             worker.renew_tokens(now);
@@ -310,6 +313,7 @@ impl Pods {
         if !std::mem::replace(&mut self.listing, false) {
             return;
         }
+        // Anything that the listing did not include was deleted while the watch was down.
         let seen = std::mem::take(&mut self.seen_objects);
         let has_lost = context.shared.objects.retain(|key| seen.contains(key));
         let seen = &self.seen;
@@ -330,7 +334,8 @@ impl Pods {
         }
     }
 
-    /// Creates the possible workers, and once looks for surplus pods.
+    /// Creates workers for checkpointed and newly arrived pods. After the first listing, also looks
+    /// for leftover pods.
     fn admit(&mut self, context: &mut Context<'_>) {
         let Some(existing) = &self.existing else {
             return;
@@ -338,6 +343,7 @@ impl Pods {
         if !self.synced && self.offline_at > context.now.mono {
             return;
         }
+        // Checkpointed pods were admitted before the restart, so they skip the admission checks.
         for kept in std::mem::take(&mut self.kept) {
             let newest = self.arrived.remove(&kept.uid);
             let Some(pod) = newest.or_else(|| PodView::new(Arc::clone(&kept.pod)).map(Arc::new))
@@ -354,7 +360,7 @@ impl Pods {
             return;
         }
         let mut arrived: Vec<_> = std::mem::take(&mut self.arrived).into_iter().collect();
-        // The oldest pod gets the room.
+        // Admit the oldest pods first, in case not all of them fit.
         arrived.sort_by(|(a, x), (b, y)| {
             (x.metadata().creation_timestamp, a).cmp(&(y.metadata().creation_timestamp, b))
         });
@@ -395,6 +401,7 @@ impl Pods {
             self.leftovers.insert(uid.clone());
             self.touched.insert(uid.clone());
         }
+        // Also remove the sandboxes that neither the checkpoint nor the API server knows about.
         let existing: BTreeSet<Uid> = self
             .existing
             .iter()
@@ -408,11 +415,11 @@ impl Pods {
             context.command(RuntimeCommand::RemoveSandbox(uid.clone()));
             self.leftovers.insert(uid);
         }
-        // The containers are taken over or lost by now.
+        // By now every existing container has been adopted or is being removed.
         self.existing = Some(BTreeMap::new());
     }
 
-    /// Handles an event of the runtime.
+    /// Handles an event from the runtime.
     pub(super) fn runtime(&mut self, event: RuntimeEvent, context: &mut Context<'_>) {
         match event {
             RuntimeEvent::Existing(containers) => {
@@ -489,7 +496,7 @@ impl Pods {
                 self.with(&id.pod, |worker| worker.resized(&id, result, context));
             }
             RuntimeEvent::ContainerExited { id, exit } => {
-                // The worker that later adopts the container must find it ended.
+                // A worker that adopts the container later must see that it has exited.
                 let found = self
                     .existing
                     .as_mut()
@@ -525,7 +532,7 @@ impl Pods {
         }
     }
 
-    /// The driver answered the checkpoint that an instance's start waits for.
+    /// Passes the result of a checkpoint write to the instance that was waiting for it.
     pub(super) fn checkpoint_saved(
         &mut self,
         id: &ContainerId,
@@ -537,7 +544,7 @@ impl Pods {
         });
     }
 
-    /// Gives an input to the worker of a pod, if it has one.
+    /// Runs `tell` on a pod's worker, if there is one, and marks the pod to be advanced.
     pub(super) fn with(&mut self, uid: &Uid, tell: impl FnOnce(&mut PodWorker)) {
         if let Some(worker) = self.workers.get_mut(uid) {
             tell(worker);
@@ -545,7 +552,7 @@ impl Pods {
         }
     }
 
-    /// The API server answered a pod's request.
+    /// Handles the API server's response to a pod's request.
     pub(super) fn answered(
         &mut self,
         uid: &Uid,
@@ -564,7 +571,7 @@ impl Pods {
         }
     }
 
-    /// Advances the workers that got an input or are due.
+    /// Advances the workers that have received an input or whose timer has fired.
     pub(super) fn advance(&mut self, context: &mut Context<'_>) {
         self.now = context.now.mono;
         self.retry_resizes(context);
@@ -599,7 +606,8 @@ impl Pods {
                 Some(instant) => self.timers.set(uid, instant),
                 None => self.timers.remove(&uid),
             }
-            // A later entry in the ledger would decode the resting pod again.
+            // Update the ledger while the pod is still decoded. After `rest`, it would have to be
+            // decoded again.
             if worker.counts() {
                 self.ledger.add(worker.pod());
             }
@@ -607,7 +615,8 @@ impl Pods {
         }
     }
 
-    /// Tries the deferred resizes after a pod gave room back. They come before new pods.
+    /// Retries the deferred resizes after a pod has released resources. They take precedence over
+    /// new pods.
     fn retry_resizes(&mut self, context: &mut Context<'_>) {
         if self.deferred.is_empty() {
             return;
@@ -640,7 +649,7 @@ impl Pods {
         }
     }
 
-    /// What to keep.
+    /// Builds a checkpoint of the pods and the objects that they need.
     pub(super) fn checkpoint(&self, now: Now, objects: &Objects) -> Checkpoint {
         let wanted = |key: &ObjectKey| {
             [PERSISTENT_VOLUMES, RUNTIME_CLASSES, SERVICES].contains(&key.resource)

@@ -1,6 +1,6 @@
 //! A container's image: pull policy, Events and retries.
 //!
-//! Source of the texts: the kubelet's image manager.
+//! The messages come from the kubelet's image manager.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -17,11 +17,11 @@ use crate::reasons;
 use crate::restart::go_duration;
 use crate::spec::pod_spec::{PodView, non_empty};
 
-/// How long a failure to pull shows as `ErrImagePull` before it shows as `ImagePullBackOff`.
+/// How long a failed pull is shown as `ErrImagePull` before it becomes `ImagePullBackOff`.
 pub(super) const ERR_IMAGE_PULL_SHOWN: Duration = Duration::from_secs(1);
 
 impl Container {
-    /// Tries to have the image, when it is time to.
+    /// Starts or retries the pull when it is due.
     pub(crate) fn advance_pull(&mut self, pod: &PodView, context: &mut Context<'_>) {
         let now = context.now.mono;
         match self.step {
@@ -43,8 +43,8 @@ impl Container {
         }
     }
 
-    /// Whether the container's image can still decide the sandbox's runtime, because the container
-    /// is not created yet.
+    /// Returns whether the container has not been created yet, so its image can still determine the
+    /// sandbox's runtime.
     pub(crate) fn may_decide(&self) -> bool {
         matches!(
             self.step,
@@ -52,12 +52,13 @@ impl Container {
         )
     }
 
-    /// The runtime that its image is for, while that can decide something.
+    /// Returns the runtime that the pulled image is for, as long as the container is waiting for a
+    /// sandbox.
     pub(crate) fn runtime_of_image(&self) -> Option<RuntimeKind> {
         self.runtime.filter(|_| self.step == Step::Pulled)
     }
 
-    /// Asks for the image.
+    /// Requests the image from the runtime.
     pub(super) fn begin_pull(&mut self, pod: &PodView, context: &mut Context<'_>) {
         let policy = PullPolicy::of(
             non_empty(self.spec.fields().image_pull_policy()),
@@ -87,8 +88,8 @@ impl Container {
         }
     }
 
-    /// Pulls again without a back-off, if the container waits for the image of this canonical name.
-    /// Returns whether it does.
+    /// Skips the pull backoff if the container is waiting for the image with this canonical name.
+    /// Returns whether it was waiting.
     pub(crate) fn image_changed(&mut self, name: &str, now: Instant) -> bool {
         let waits = matches!(self.step, Step::Pulling { .. } | Step::PullBackOff { .. })
             && canonical_image_name(self.image()).is_ok_and(|own| own == name);
@@ -99,12 +100,12 @@ impl Container {
         waits
     }
 
-    /// Whether it waits for this answer.
+    /// Returns whether the container is waiting for this pull.
     pub(crate) fn awaits_image(&self, pull: PullId) -> bool {
         self.step == Step::Pulling { pull }
     }
 
-    /// The image is there, or cannot be had. Without an address its pod has no sandbox yet.
+    /// Handles the result of a pull. `address` is `None` if the pod has no sandbox yet.
     pub(crate) fn image_answered(
         &mut self,
         pod: &PodView,
@@ -128,7 +129,7 @@ impl Container {
         }
     }
 
-    /// Says that its image is being pulled, once.
+    /// Emits the `Pulling` Event, at most once per pull.
     pub(crate) fn say_pulling(&mut self, pod: &PodView, context: &mut Context<'_>) {
         if std::mem::replace(&mut self.said_pulling, true) {
             return;
@@ -138,8 +139,8 @@ impl Container {
     }
 
     fn say_pulled(&mut self, pod: &PodView, info: &ImageInfo, context: &mut Context<'_>) {
-        // Even with the policy Always, a runtime asks no registry for an image that was built or
-        // imported here.
+        // Even with the policy `Always`, the runtime does not contact a registry for an image that
+        // was built or imported locally.
         let message = if info.present && !self.said_pulling {
             format!(
                 "Container image {:?} already present on machine",
@@ -192,7 +193,7 @@ impl Container {
             return;
         };
         let now = context.now.mono;
-        // A permanent error is reported once, a failed pull each time.
+        // Report a permanent error once, but a failed pull every time.
         let is_pull = matches!(error, ImageError::Pull(_) | ImageError::OtherKind(..));
         if is_pull || before != Some(reason) {
             self.event(pod, context, EventType::Warning, event_reason, event);

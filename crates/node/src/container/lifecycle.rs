@@ -1,4 +1,4 @@
-//! A running container: hooks, probes, and how it is stopped.
+//! The lifecycle of a running container: hooks, probes and stopping.
 
 use coracle_api::typed::{self, LifecycleHandler, seconds};
 use coracle_runtime::{ProbeAction, RuntimeCommand};
@@ -11,24 +11,24 @@ use super::{
 use crate::probe;
 use crate::spec::pod_spec::Role;
 
-/// The least time that a container has to exit after its `preStop` hook.
+/// The minimum time that a container has to exit after its `preStop` hook.
 const LEAST_GRACE_AFTER_HOOK: Duration = Duration::from_secs(2);
 
-/// How long a `postStart` hook over HTTP may take; Kubernetes names no limit, but a hook without
-/// one would never be reported.
+/// The timeout of a `postStart` hook. Kubernetes sets no limit, but without one a hanging hook
+/// would never be reported.
 const POST_START_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// How long a container may run after its stop signal before an Event explains the wait.
 const SLOW_STOP: Duration = Duration::from_secs(5);
 
-/// What a hook does.
+/// The action of a lifecycle hook.
 enum Hook {
     Run(ProbeAction),
     Sleep(Duration),
 }
 
 impl Container {
-    /// Begins the `postStart` hook, or goes on without one.
+    /// Starts the `postStart` hook, or starts probing if there is none.
     pub(super) fn begin_post_start(
         &mut self,
         pod: &PodView,
@@ -94,7 +94,7 @@ impl Container {
         );
     }
 
-    /// From here on the container counts as running: probes begin, or it is started at once.
+    /// Starts the startup probe, or marks the container as started if it has none.
     fn begin_probing(&mut self, now: Instant) {
         let ran = self.ran(now);
         if let Some(startup) = self
@@ -108,8 +108,8 @@ impl Container {
         }
     }
 
-    /// Adopts a running container. Its last probe results hold until new ones arrive, so an agent's
-    /// restart removes no endpoint.
+    /// Adopts a running container. Its last probe results hold until new ones arrive, so restarting
+    /// the agent does not remove any endpoints.
     pub(super) fn resume_probing(
         &mut self,
         now: Instant,
@@ -130,7 +130,7 @@ impl Container {
         }
     }
 
-    /// How long it has run.
+    /// Returns how long the instance has been running.
     fn ran(&self, now: Instant) -> Duration {
         self.ran_before + now.saturating_since(self.began)
     }
@@ -153,7 +153,7 @@ impl Container {
         }
     }
 
-    /// Time has passed while it runs.
+    /// Performs the time-based work of a running container.
     pub(super) fn advance_running(
         &mut self,
         pod: &PodView,
@@ -193,7 +193,7 @@ impl Container {
                     self.probers[index].sent(probe, now);
                 }
                 Err(why) => {
-                    // Nothing that this instance does would change it.
+                    // The probe's spec is invalid, so a retry would fail in the same way.
                     let kind = prober.kind;
                     prober.end();
                     self.say_unhealthy(pod, kind, &ProbeResult::Error(why), context);
@@ -226,7 +226,7 @@ impl Container {
         );
     }
 
-    /// A probe or a hook was answered; whether it was one of this container's.
+    /// Handles the result of a probe or hook. Returns whether it belonged to this container.
     pub(crate) fn probed(
         &mut self,
         pod: &PodView,
@@ -299,8 +299,9 @@ impl Container {
         }
     }
 
-    /// Stops it, unless it is being stopped already; then only a shorter grace counts, and that its
-    /// pod ends. A container without a process will not start any more if its pod ends.
+    /// Stops the container. If a stop is already in progress, this can only shorten the grace
+    /// period or record that the pod is terminating. If the pod is terminating, a container without
+    /// a process will not start again.
     pub(crate) fn stop(
         &mut self,
         pod: &PodView,
@@ -317,6 +318,7 @@ impl Container {
             }
             return;
         }
+        // The readiness probe keeps running, so that a stopping container can still become unready.
         for prober in self
             .probers
             .iter_mut()
@@ -395,7 +397,8 @@ impl Container {
         );
     }
 
-    /// Asks it to end, after the hook; kills it at once when there is no grace at all.
+    /// Sends the stop signal after the hook, or kills the container immediately if no grace period
+    /// is left.
     fn ask_to_end(&mut self, pod: &PodView, context: &mut Context<'_>) {
         let now = context.now.mono;
         let Some(id) = self.id(pod) else { return };
@@ -414,7 +417,7 @@ impl Container {
         }
     }
 
-    /// Time has passed while it is being stopped.
+    /// Performs the time-based work of a stop in progress.
     pub(crate) fn advance_stop(&mut self, pod: &PodView, context: &mut Context<'_>) {
         let now = context.now.mono;
         let Some(stop) = self.stop else { return };
@@ -456,8 +459,8 @@ impl Container {
         }
     }
 
-    /// Brings it back to its beginning for a restart of all containers; `false` while it still has
-    /// an instance.
+    /// Resets the container for a restart of all containers. Returns `false` while it still has an
+    /// instance.
     ///
     /// As in Kubernetes, the instance gets neither its `preStop` hook nor a grace period.
     pub(crate) fn reset(&mut self, pod: &PodView, context: &mut Context<'_>) -> bool {
@@ -484,6 +487,7 @@ impl Container {
             self.post_start = None;
             return false;
         }
+        // The runtime is already creating an instance. Wait until it has started and can be killed.
         if matches!(self.step, Step::Creating { .. } | Step::Created) {
             return false;
         }
@@ -498,21 +502,20 @@ impl Container {
         true
     }
 
-    /// Whether [`Self::reset`] ended its latest instance. The mark outlasts the agent, in the
-    /// checkpoint and in the status.
+    /// Returns whether [`Self::reset`] terminated the latest instance. The checkpoint and the
+    /// status both record this, so it survives a restart of the agent.
     pub(crate) fn was_reset(&self) -> bool {
         self.terminated
             .as_ref()
             .is_some_and(|end| end.reason == reasons::RESTARTING_ALL_CONTAINERS)
     }
 
-    /// Whether it is being stopped.
     pub(crate) fn is_stopping(&self) -> bool {
         self.stop.is_some()
     }
 
-    /// Time has passed while its pod ends: probes, hooks and its own stop go on, and nothing
-    /// begins.
+    /// Advances the container while its pod is terminating. Probes, hooks and its own stop
+    /// continue, but nothing new starts.
     pub(crate) fn advance_if_running(
         &mut self,
         pod: &PodView,
@@ -526,8 +529,8 @@ impl Container {
         }
     }
 
-    /// Handles a new image in the spec: replaces a running container, and retries a failed one at
-    /// once.
+    /// Handles a new image in the spec. A running container is replaced, and a failed one is
+    /// retried immediately.
     pub(crate) fn change_image(
         &mut self,
         spec: typed::Container<'_>,

@@ -1,5 +1,5 @@
-//! Brings a running container to its allocated size: in place, or by a restart where its
-//! `resizePolicy` asks for one.
+//! Resizes a running container to its allocated resources, either in place or by a restart if its
+//! `resizePolicy` requires one.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -12,21 +12,21 @@ use serde_json::Value;
 use super::{Container, Context, EventType, PodView, Step, StopReason, reasons};
 use crate::spec::size::Size;
 
-/// The wait after the runtime refused a size. A program may give memory back meanwhile.
+/// The delay after the runtime has rejected a resize. The guest may release memory in the meantime.
 const RETRY: Duration = Duration::from_secs(10);
 
-/// The state of an instance that does not have the allocated size.
+/// The state of an instance whose size differs from the allocated size.
 #[derive(Debug)]
 pub(super) struct Resizing {
     applied: Size,
-    /// The size of the command without an answer.
+    /// The size requested by the pending command.
     sent: Option<Size>,
     error: Option<String>,
     pub(super) retry: Option<Instant>,
 }
 
 impl Container {
-    /// The size that the node has allocated.
+    /// Returns the size that the node has allocated.
     pub(crate) fn allocated(&self, pod: &PodView) -> Size {
         let own = pod
             .containers()
@@ -39,7 +39,7 @@ impl Container {
         )
     }
 
-    /// The size of the instance, while it differs from the allocated size.
+    /// Returns the instance's actual size, if it differs from the allocated size.
     pub(crate) fn applied(&self) -> Option<&Size> {
         self.resizing.as_ref().map(|resizing| &resizing.applied)
     }
@@ -48,12 +48,13 @@ impl Container {
         self.resizing.is_some()
     }
 
-    /// The runtime's last reason to refuse the allocated size.
+    /// Returns the runtime's reason for rejecting the allocated size.
     pub(crate) fn resize_error(&self) -> Option<&str> {
         self.resizing.as_ref()?.error.as_deref()
     }
 
-    /// Notes a size that the instance has, unless a resize is under way.
+    /// Starts tracking a resize from the instance's current size, unless one is already in
+    /// progress.
     pub(super) fn resize_from(&mut self, applied: Size) -> &mut Resizing {
         self.resizing.get_or_insert_with(|| {
             Box::new(Resizing {
@@ -65,14 +66,14 @@ impl Container {
         })
     }
 
-    /// The node allocated the size of `pod` in place of that of `before`.
+    /// Handles a change of the pod's allocation from `before` to `pod`.
     pub(crate) fn allocate(&mut self, spec: typed::Container<'_>, before: &PodView, pod: &PodView) {
         let old = self.allocated(before);
         self.spec.resize(spec.resources());
         if old == self.allocated(pod) {
             return;
         }
-        // The new size may be the cure of a crash loop.
+        // The new size may fix a crash loop, so reset the backoff.
         self.crash_loop.restart();
         match self.step {
             Step::BackOff { .. } | Step::CreateBackOff { .. } => self.step = Step::Idle,
@@ -129,7 +130,7 @@ impl Container {
         }
     }
 
-    /// The runtime changed the limits, or says why not.
+    /// Handles the runtime's result of a resize.
     pub(crate) fn resized(
         &mut self,
         pod: &PodView,
@@ -151,8 +152,8 @@ impl Container {
             Ok(()) => (resizing.applied, resizing.error) = (sent, None),
             Err(why) => {
                 resizing.retry = Some(context.now.mono + RETRY);
-                // The first sentence stays: the bytes in use differ at each try, and each new text
-                // would be a write.
+                // Keep the first message. The bytes in use differ on each attempt, and every new
+                // message would cause a status write.
                 if resizing.error.is_none() {
                     resizing.error = Some(why.clone());
                     self.event(pod, context, EventType::Warning, reasons::RESIZE_ERROR, why);

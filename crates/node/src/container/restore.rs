@@ -13,11 +13,10 @@ use crate::spec::pod_spec::non_empty;
 use crate::spec::size::Size;
 use crate::{NodeConfig, Termination};
 
-/// The message for a container that the agent did not find again.
+/// The message for a container that was not found after a restart.
 const NOT_FOUND: &str = "The container could not be located after the node restarted";
 
 impl Container {
-    /// The container's checkpoint.
     pub(crate) fn checkpoint(&self, now: Now) -> ContainerCheckpoint {
         let backoff = self.crash_loop.entry().map(|(wait, charged)| {
             (
@@ -40,8 +39,8 @@ impl Container {
         }
     }
 
-    /// Restores the container. The agent adopts it if the runtime still runs it. A lost container
-    /// restarts by its policy without back-off, because it did not fail.
+    /// Restores the container, adopting it if the runtime is still running it. A lost container
+    /// restarts according to its policy without backoff, because it did not fail.
     pub(crate) fn restore(
         &mut self,
         kept: ContainerCheckpoint,
@@ -74,8 +73,8 @@ impl Container {
                     .map_or(Duration::ZERO, |since| now.wall.saturating_since(since));
                 self.resume_probing(now.mono, ran, kept.started, kept.ready);
                 let status = pod.status();
-                // The last agent may have ended between the allocation of a size and the runtime's
-                // answer.
+                // The previous agent may have stopped after allocating a size but before the
+                // runtime applied it.
                 let reported = status_of(status, self.name())
                     .filter(|own| own.restart_count() == i64::from(instance));
                 let reported = reported.map(|own| Size::of(own.resources(), status.resources()));
@@ -91,11 +90,13 @@ impl Container {
                 }),
                 None,
             ) => {
+                // The container exited while no agent was watching, so replay the exit.
                 self.step = Step::Running;
                 self.running_since = kept.running_since;
                 self.exited(pod, &id.clone(), exit.clone(), context);
             }
             (_, None) => {
+                // The runtime has no trace of the container, and no exit was recorded.
                 let end = lost(instance, kept.running_since, NOT_FOUND, now.wall);
                 let end = Termination {
                     runtime_id: self.runtime_id.clone(),
@@ -144,7 +145,7 @@ impl Container {
         }
     }
 
-    /// Runs again from the beginning, as init containers do in a new sandbox, unless its policy is
+    /// Makes an init container run again, as it must in a new sandbox, unless its policy is
     /// `Never`.
     pub(crate) fn run_again(&mut self) {
         if self.role.is_init()
@@ -156,7 +157,8 @@ impl Container {
     }
 }
 
-/// A container as its pod's status in the API has it; `None` when that says nothing of it.
+/// Builds a checkpoint from the pod's status in the API. Returns `None` if the status shows no run
+/// of the container.
 pub(crate) fn from_status(
     status: PodStatus<'_>,
     name: &str,
@@ -186,7 +188,7 @@ pub(crate) fn from_status(
     if running.is_none() && state.is_none() && last.is_none() {
         return None;
     }
-    // A container that waits for its next start shows how it ended as its last state.
+    // A container that is waiting to restart reports its latest termination in `lastState`.
     let (terminated, last_termination) = if running.is_some() || state.is_some() {
         (state, last)
     } else {
@@ -220,7 +222,7 @@ fn status_of<'a>(status: PodStatus<'a>, name: &str) -> Option<ContainerStatus<'a
         .find(|own| own.name() == name)
 }
 
-/// What ran a container, by its status.
+/// Determines a container's runtime from the scheme of the ID in its status.
 pub(crate) fn runtime_of_container(
     status: ContainerStatus<'_>,
     config: &NodeConfig,
@@ -237,14 +239,14 @@ pub(crate) fn runtime_of_container(
         .map(|(runtime, _)| *runtime)
 }
 
-/// The runtime's own id in a `containerID`; one that only says which instance it is has several
-/// parts.
+/// Extracts the runtime's own ID from a `containerID`. An ID that contains slashes merely names the
+/// instance, and yields `None`.
 fn runtime_id(text: &str) -> Option<String> {
     let (_, id) = text.split_once("://")?;
     (!id.contains('/')).then(|| id.to_owned())
 }
 
-/// A wall time as the monotonic reading that was or will be then.
+/// Converts a past or future wall-clock time to the monotonic clock.
 fn mono_of(wall: Timestamp, now: Now) -> Instant {
     if wall >= now.wall {
         return now.mono + wall.saturating_since(now.wall);

@@ -1,4 +1,4 @@
-//! A container's spec, kept as text while its pod rests.
+//! A container's spec, stored as JSON text while its pod is idle.
 
 use std::sync::OnceLock;
 
@@ -31,7 +31,7 @@ impl Spec {
         )
     }
 
-    /// Replaces the resources alone, because a new image needs a restart.
+    /// Replaces only the resources, because a new image requires a restart.
     pub(crate) fn resize(&mut self, resources: ResourceRequirements<'_>) {
         let mut value = self.fields().json().clone();
         value["resources"] = resources.json().clone();
@@ -40,6 +40,7 @@ impl Spec {
 
     /// Drops the decoded form until its next use.
     pub(crate) fn rest(&mut self) {
+        // The text only needs to be written once, because every change builds a new `Spec`.
         if let Some(value) = self.value.take().filter(|_| self.text.is_empty()) {
             self.text = serde_json::to_vec(&value)
                 .expect("a container is JSON")

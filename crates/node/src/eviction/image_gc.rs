@@ -1,8 +1,8 @@
-//! Which images to remove when the disk fills: the kubelet's thresholds, never one that a container
-//! has.
+//! Image garbage collection, with the kubelet's thresholds. An image that a container uses is never
+//! removed.
 //!
-//! This module only decides. The runtime lists and removes images. Of an imported image it offers
-//! only the compiled code, because the node could not fetch the image again.
+//! This module only decides, and the runtime lists and removes images. For an imported image the
+//! runtime offers only the compiled code, because the node could not pull the image again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -19,22 +19,23 @@ const INTERVAL: Duration = Duration::from_mins(5);
 const BEGIN_PERCENT: u64 = 150;
 /// Removal stops at this percentage, which matches `imageGCLowThresholdPercent` of 80.
 const END_PERCENT: u64 = 200;
-/// How old an image has to be (`imageMinimumGCAge`): it may have been fetched for a container that
-/// is about to be created.
+/// The minimum age of an image before removal (`imageMinimumGCAge`). A younger one may have been
+/// pulled for a container that is about to be created.
 const AGE_MIN: Duration = Duration::from_mins(2);
 
-/// When each image was first seen and last in use.
+/// The image garbage collector, which tracks when each image was first seen and last used.
 #[derive(Debug)]
 pub(crate) struct ImageCollector {
     next: Instant,
     known: BTreeMap<String, Record>,
-    /// Removals without an answer.
+    /// Pending removals.
     removing: BTreeSet<String>,
-    /// The disk is below its eviction threshold, and the next listing removes every unused image.
+    /// Whether the disk is below its eviction threshold, so that the next listing removes every
+    /// unused image.
     reclaims: bool,
 }
 
-/// The runtime's list of images, and the node's state at its arrival.
+/// The runtime's list of images, and the node's state when the list arrived.
 #[derive(Debug)]
 pub(crate) struct Listing<'a> {
     pub(crate) disk: DiskUse,
@@ -42,8 +43,8 @@ pub(crate) struct Listing<'a> {
     pub(crate) threshold: u64,
     pub(crate) images: &'a [StoredImage],
     pub(crate) in_use: &'a BTreeSet<String>,
-    /// Whether `in_use` may lack images: the agent has not taken over its pods yet, or a container
-    /// waits for a pull.
+    /// Whether `in_use` may be incomplete, because the agent has not adopted its pods yet or a
+    /// container is waiting for a pull.
     pub(crate) is_starting: bool,
 }
 
@@ -63,7 +64,7 @@ impl ImageCollector {
         }
     }
 
-    /// The node begins: the first look is an interval away.
+    /// Schedules the first check for one interval after startup.
     pub(crate) fn begin(&mut self, now: Instant) {
         self.next = now + INTERVAL;
     }
@@ -81,19 +82,19 @@ impl ImageCollector {
         Some(RuntimeCommand::ListImages)
     }
 
-    /// Asks for the image list at once, in order to remove all unused images before a pod is
+    /// Requests the image list immediately, so that all unused images are removed before a pod is
     /// evicted.
     pub(crate) fn reclaim(&mut self) -> RuntimeCommand {
         self.reclaims = true;
         RuntimeCommand::ListImages
     }
 
-    /// Whether a listing for [`Self::reclaim`] or a removal has no answer yet.
+    /// Returns whether a removal or a listing for [`Self::reclaim`] is still pending.
     pub(crate) fn is_reclaiming(&self) -> bool {
         self.reclaims || !self.removing.is_empty()
     }
 
-    /// Takes the image list. Returns the removals, and a warning if a periodic check frees too
+    /// Handles the image list. Returns the removals, and a warning if a periodic check frees too
     /// little.
     pub(crate) fn listed(
         &mut self,
@@ -109,7 +110,7 @@ impl ImageCollector {
         } = *listing;
         self.remember(now, images, in_use);
         let reclaims = std::mem::take(&mut self.reclaims);
-        // A node without eviction still collects.
+        // Collect images even if eviction is disabled.
         let threshold = threshold.max(Signal::NodeDisk.default_threshold(disk.capacity));
         let mark = |percent: u64| threshold.saturating_mul(percent) / 100;
         if !reclaims && (disk.capacity == 0 || disk.available > mark(BEGIN_PERCENT)) {
@@ -120,6 +121,8 @@ impl ImageCollector {
         } else {
             mark(END_PERCENT).saturating_sub(disk.available)
         };
+        // Under disk pressure even new images are removed, but only if `in_use` is known to be
+        // complete.
         let age_min = if reclaims && !is_starting {
             Duration::ZERO
         } else {
@@ -134,7 +137,7 @@ impl ImageCollector {
                     .is_some_and(|known| known.first_seen + age_min <= now)
             })
             .collect();
-        // The least recently used image goes first, then the oldest.
+        // Remove the least recently used images first, and the oldest among equals.
         unused.sort_by_key(|image| {
             self.known
                 .get(&image.id)
@@ -159,7 +162,7 @@ impl ImageCollector {
         (commands, shortfall)
     }
 
-    /// A removal was answered.
+    /// Records that a removal has finished.
     pub(crate) fn removed(&mut self, id: &str) {
         self.removing.remove(id);
     }
@@ -168,7 +171,7 @@ impl ImageCollector {
         self.known
             .retain(|id, _| images.iter().any(|image| image.id == *id));
         for image in images {
-            // An image from before the agent's start has an unknown, earlier time of last use.
+            // The last use of an image from before the agent started is unknown, so it sorts first.
             let record = self.known.entry(image.id.clone()).or_insert(Record {
                 first_seen: now,
                 last_used: Instant::ZERO,
@@ -185,7 +188,7 @@ mod tests {
     use super::*;
 
     impl ImageCollector {
-        /// A periodic listing at a minute, on a node with the default threshold.
+        /// Runs a periodic listing at the given minute, on a node with the default threshold.
         fn at(
             &mut self,
             minute: u64,

@@ -1,38 +1,37 @@
-//! The signals of a machine that runs short, their measurements, and the thresholds below which a
-//! node is under pressure.
+//! Eviction signals, their measurements, and the thresholds below which a node is under pressure.
 //!
-//! Source: <https://kubernetes.io/docs/concepts/scheduling-eviction/node-pressure-eviction/>. The
-//! default thresholds are the kubelet's shares, each with an absolute cap: a tenth of a large disk
-//! is far more than a node needs.
+//! See <https://kubernetes.io/docs/concepts/scheduling-eviction/node-pressure-eviction/>. The
+//! default thresholds are the kubelet's percentages, each with an absolute cap, because a tenth of
+//! a large disk is far more than a node needs.
 
 use std::collections::BTreeMap;
 use std::str::FromStr;
 
 use coracle_api::Quantity;
 
-/// The default of `memory.available` on a machine of 1,000 MiB or more.
+/// The cap on the default for `memory.available`, reached on machines with 1,000 MiB or more.
 const MEMORY_BYTES_MAX: u64 = 100 << 20;
-/// The cap of the defaults of `nodefs.available` and `imagefs.available`.
+/// The cap on the defaults for `nodefs.available` and `imagefs.available`.
 const DISK_BYTES_MAX: u64 = 2 << 30;
-/// The cap of the default of `nodefs.inodesFree`.
+/// The cap on the default for `nodefs.inodesFree`.
 const INODES_MAX: u64 = 100_000;
-/// The cap of the default of `pid.available`, for which the kubelet has none.
+/// The cap on the default for `pid.available`. The kubelet has no default for this signal.
 const PIDS_MAX: u64 = 1_000;
 
-/// An eviction signal. The order is the order in which the node relieves shortages.
+/// An eviction signal. The node handles shortages in the order of the variants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Signal {
-    /// `memory.available`: the bytes that pods can still get.
+    /// `memory.available`: the bytes still available to pods.
     Memory,
-    /// `nodefs.available`: the free bytes of the file system with the node's state and the pods'
-    /// volumes.
+    /// `nodefs.available`: the free bytes on the file system that holds the node's state and the
+    /// pods' volumes.
     NodeDisk,
-    /// `imagefs.available`: the free bytes of the file system with Docker Engine's images and
+    /// `imagefs.available`: the free bytes on the file system that holds Docker Engine's images and
     /// containers.
     ImageDisk,
-    /// `nodefs.inodesFree`: the files that the node's file system can still take.
+    /// `nodefs.inodesFree`: the free inodes on the node's file system.
     Inodes,
-    /// `pid.available`: the processes and threads that can still start.
+    /// `pid.available`: the number of processes and threads that can still be started.
     Pids,
 }
 
@@ -55,7 +54,7 @@ impl Signal {
         }
     }
 
-    /// The resource, as Events and statuses name it.
+    /// Returns the resource name used in Events and statuses.
     pub(crate) fn resource(self) -> &'static str {
         match self {
             Self::Memory => "memory",
@@ -65,7 +64,7 @@ impl Signal {
         }
     }
 
-    /// The type of the Node's condition.
+    /// Returns the type of the corresponding Node condition.
     pub(crate) fn condition(self) -> &'static str {
         match self {
             Self::Memory => "MemoryPressure",
@@ -74,7 +73,6 @@ impl Signal {
         }
     }
 
-    /// The default threshold for this capacity.
     pub(crate) fn default_threshold(self, capacity: u64) -> u64 {
         let (percent, cap) = match self {
             Self::Memory => (10, MEMORY_BYTES_MAX),
@@ -90,13 +88,13 @@ impl Signal {
 /// The measurement of one signal, in its unit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Supply {
-    /// The whole amount.
+    /// The total amount.
     pub capacity: u64,
     /// The amount that is left.
     pub available: u64,
 }
 
-/// One measurement of a machine. It lacks the signals that the system does not report.
+/// One measurement of a machine. Signals that the operating system does not report are absent.
 pub type Supplies = BTreeMap<Signal, Supply>;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -135,13 +133,14 @@ impl Threshold {
 /// The hard eviction thresholds of a node, parsed from the syntax of the kubelet's
 /// `--eviction-hard`.
 ///
-/// An example is `memory.available<200Mi,nodefs.available<5%`. A signal that the text does not name
-/// keeps its default, and 0 turns it off.
+/// For example: `memory.available<200Mi,nodefs.available<5%`. A signal that is not listed keeps its
+/// default, and a threshold of 0 disables it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct EvictionThresholds(BTreeMap<Signal, Threshold>);
 
 impl EvictionThresholds {
-    /// The available amount below which a signal of this capacity means pressure.
+    /// Returns the available amount below which `signal` indicates pressure, given the resource's
+    /// capacity.
     pub fn of(&self, signal: Signal, capacity: u64) -> u64 {
         self.0.get(&signal).map_or_else(
             || signal.default_threshold(capacity),

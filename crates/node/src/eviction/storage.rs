@@ -1,7 +1,8 @@
-//! A pod's disk limits: the limits of its empty volumes and of its containers' `ephemeral-storage`.
+//! A pod's disk limits: the `sizeLimit` of its `emptyDir` volumes and its containers'
+//! `ephemeral-storage`.
 //!
-//! Texts and order are those of the kubelet's eviction manager. Logs do not count: they have a
-//! bound of their own.
+//! The messages and the order of the checks follow the kubelet's eviction manager. Logs do not
+//! count, because they have their own limit.
 
 use coracle_api::Quantity;
 use coracle_api::typed::Container;
@@ -12,7 +13,7 @@ use crate::spec::pod_spec::{PodView, Role};
 
 const STORAGE: &str = "ephemeral-storage";
 
-/// Whether there is anything to measure.
+/// Returns whether the pod has any disk limit, and so needs to be measured.
 pub(crate) fn has_limits(pod: &PodView) -> bool {
     volume_limits(pod).next().is_some()
         || pod
@@ -20,10 +21,10 @@ pub(crate) fn has_limits(pod: &PodView) -> bool {
             .any(|(_, container)| limit(container).is_some())
 }
 
-/// A limit as Kubernetes writes it, and in bytes.
+/// A limit as a canonical quantity string, and in bytes.
 type Limit = (String, u64);
 
-/// The reason to evict a pod with this usage, if any.
+/// Returns the eviction message if this usage exceeds one of the pod's limits.
 pub(crate) fn excess(pod: &PodView, used: &StorageUse) -> Option<String> {
     let beyond = |used: Option<&u64>, limit: u64| used.is_some_and(|used| *used > limit);
     let volume =
@@ -48,7 +49,7 @@ pub(crate) fn excess(pod: &PodView, used: &StorageUse) -> Option<String> {
     ))
 }
 
-/// The limits of a container, for a runtime that enforces them.
+/// Returns a container's limits, for runtimes that enforce them.
 pub(crate) fn limits(pod: &PodView, container: Container<'_>) -> StorageLimits {
     StorageLimits {
         container: limit(container).map(|(_, bytes)| bytes),
@@ -56,7 +57,7 @@ pub(crate) fn limits(pod: &PodView, container: Container<'_>) -> StorageLimits {
     }
 }
 
-/// The pod's own limit is the sum of its containers', where each has one.
+/// Returns the sum of the containers' limits, or `None` unless every container has one.
 fn pod_limit(pod: &PodView) -> Option<Limit> {
     let mains = pod
         .containers()
@@ -64,6 +65,7 @@ fn pod_limit(pod: &PodView) -> Option<Limit> {
     let limits: Vec<Limit> = mains
         .map(|(_, container)| limit(container))
         .collect::<Option<_>>()?;
+    // Keep the unit of a single limit for the message.
     if let [only] = limits.as_slice() {
         return Some(only.clone());
     }

@@ -1,7 +1,6 @@
-//! The default behaviour of a container on a fake node, derived from its pod's spec and
-//! annotations.
+//! The default behavior of a container on a fake node, derived from its pod's spec and annotations.
 //!
-//! The names of time and use are kwok's, so that manifests for its nodes work here
+//! The annotations for run time and usage are kwok's, so manifests written for kwok nodes work here
 //! (<https://kwok.sigs.k8s.io/docs/user/resource-usage-configuration/>).
 
 use std::collections::BTreeMap;
@@ -12,9 +11,9 @@ use coracle_runtime::Course;
 
 use super::Script;
 
-/// How long a pod's containers run, as Go writes a duration: `90s`, `1h30m`.
+/// How long a pod's containers run, as a Go duration such as `90s` or `1h30m`.
 const DELAY: &str = "pod-complete.stage.kwok.x-k8s.io/delay";
-/// With which code they end.
+/// The exit code of a pod's containers.
 const EXIT_CODE: &str = "coracle.dev/exit-code";
 /// The usage of each container, as quantities: `250m`, `64Mi`.
 const CPU: &str = "kwok.x-k8s.io/usage-cpu";
@@ -28,13 +27,13 @@ const COMPLETES_AFTER: Duration = Duration::from_secs(1);
 /// A container's resource usage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Load {
-    /// Thousandths of a core.
+    /// CPU in millicores.
     pub(super) cpu_millis: u64,
-    /// Bytes.
+    /// Memory in bytes.
     pub(super) memory: u64,
 }
 
-/// The script of a container. The error names the annotation that cannot be read.
+/// Builds a container's default script. The error names the invalid annotation.
 pub(super) fn script(
     course: Course,
     annotations: &BTreeMap<String, String>,
@@ -53,7 +52,8 @@ pub(super) fn script(
         Course::Serves if !said => Script::runs(),
         Course::Accompanies => Script::runs(),
         Course::Serves => exits,
-        // Ready at once, because the node would report nothing of a run of one second.
+        // Make it ready immediately. Otherwise the node would never report a one-second run as
+        // running.
         Course::Completes => Script {
             ready_after: Duration::ZERO,
             ..exits
@@ -61,7 +61,8 @@ pub(super) fn script(
     })
 }
 
-/// The usage of each container by its pod's annotations; `None` without any.
+/// Returns the usage of each container according to its pod's annotations, or `None` if there are
+/// none.
 pub(super) fn load(annotations: &BTreeMap<String, String>) -> Result<Option<Load>, String> {
     let amount = |text: &str| {
         text.parse::<Quantity>()
@@ -92,7 +93,7 @@ fn read<T>(
         .ok_or_else(|| format!("annotation {name}: {text:?} is no {what}"))
 }
 
-/// A duration as Go writes it, without a sign.
+/// Parses an unsigned Go duration.
 fn duration(text: &str) -> Option<Duration> {
     let mut sum = Duration::ZERO;
     let mut rest = text;

@@ -1,5 +1,5 @@
-//! Rebuilds fake containers from their pods' statuses, so that they outlast the process that
-//! pretended them.
+//! Rebuilds fake containers from their pods' statuses, so that they outlive the process that
+//! simulated them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use crate::container::from_status;
 use crate::spec::pod_spec::PodView;
 
 impl FakeRuntime {
-    /// Takes over the containers that a pod's status shows as running, and returns their remaining
+    /// Adopts the containers that a pod's status shows as running, and returns their remaining
     /// events, each with a delay.
     ///
     /// Call it before the agent's first step, which lists the existing containers.
@@ -59,7 +59,7 @@ impl FakeRuntime {
                 exit: None,
             };
             let script = self.script_of(&container);
-            // The resolved environment is lost, so only a literal variable heals.
+            // The resolved environment is lost, so only a literal variable can match `healed_by`.
             let healed = script.healed_by.as_ref().is_some_and(|(name, value)| {
                 spec.env()
                     .any(|own| own.name() == name && own.value() == value)

@@ -15,20 +15,21 @@ use crate::context::Purpose;
 use crate::spec::pod_spec::digest;
 use crate::status::{Condition, RESIZE_CONDITIONS, StatusParts};
 
-/// The waits between tries to reach the API server.
+/// The initial and maximum backoff between attempts to reach the API server.
 const RETRY_INITIAL: Duration = Duration::from_millis(500);
 const RETRY_MAX: Duration = Duration::from_secs(30);
 
-/// The fields to read of an answer.
+/// The only field that is read from a response.
 const VERSION: Fields = Fields::Only(&[(
     "metadata",
     Fields::Only(&[("resourceVersion", Fields::All)]),
 )]);
 
-/// The text before the revision in a pod from Coracle's API server.
+/// The bytes that precede the revision in a pod serialized by Coracle's API server.
 const BEFORE_VERSION: &[u8] = br#"{"kind":"Pod","apiVersion":"v1","metadata":{"resourceVersion":""#;
 
-/// The revision of the pod in an answer. Only an answer with another order of fields needs a scan.
+/// Extracts the revision from a serialized pod. The JSON is only scanned if its fields are in an
+/// unexpected order.
 fn revision_of(pod: &[u8]) -> Option<Revision> {
     match pod.strip_prefix(BEFORE_VERSION) {
         Some(rest) => {
@@ -38,8 +39,8 @@ fn revision_of(pod: &[u8]) -> Option<Revision> {
     }
 }
 
-/// Whether a patch of `status` would leave `stored` as it is. Conditions merge by type, and the
-/// patch may delete those of a resize.
+/// Returns whether patching `stored` with `status` would change nothing. Conditions merge by type,
+/// and the patch may delete the resize conditions.
 fn is_stored(status: &Value, stored: PodStatus<'_>) -> bool {
     let covers = |own: &Value, theirs: &Value| {
         own.as_object()
@@ -62,24 +63,23 @@ fn is_stored(status: &Value, stored: PodStatus<'_>) -> bool {
 #[derive(Debug)]
 pub(super) struct Report {
     conditions: Vec<Condition>,
-    /// The status that the API server has, and the revision that wrote it.
+    /// The status that the API server has. `revision` is the revision that wrote it.
     acknowledged: Option<Summary>,
     revision: Revision,
-    /// Another writer has changed a condition of that status since.
+    /// Whether another writer has since changed one of that status's conditions.
     is_overwritten: bool,
-    /// The request without an answer.
     in_flight: Option<(RequestId, Sent)>,
-    /// The worker advanced while that request was in flight or the report was held back, so the
-    /// status may have changed.
+    /// Whether the status may have changed, because the worker advanced while a request was in
+    /// flight or the report was held back.
     outdated: bool,
     backoff: Backoff,
-    /// When the next patch is due: once nothing else happens, or after a refusal.
+    /// When the next patch is due: once no other input is waiting, or after a backoff.
     due: Option<Instant>,
-    /// An earlier agent wrote the status, and this one has sent none yet.
+    /// Whether an earlier agent wrote the status and this one has not sent any yet.
     inherited: bool,
-    /// The status was final before the agent started: it stays as it is.
+    /// Whether the status was already final when the agent started, so that it must not change.
     frozen: bool,
-    /// The pod was deleted, as far as the agent can.
+    /// Whether the agent has completed its delete request. Finalizers may still hold the pod.
     deleted: bool,
 }
 
@@ -89,8 +89,8 @@ enum Sent {
     Delete,
 }
 
-/// The parts of a sent status that the agent compares later. A whole status would be most of an
-/// idle pod's memory.
+/// The parts of a sent status that the agent needs for later comparisons. The full status would
+/// take up most of an idle pod's memory.
 #[derive(Debug, PartialEq, Eq)]
 struct Summary {
     digest: u64,
@@ -114,7 +114,7 @@ impl Summary {
 }
 
 impl Report {
-    /// A report before its first patch. `status` is the API server's current one.
+    /// Creates the state before the first patch. `status` is the pod's current status in the API.
     pub(super) fn new(status: PodStatus<'_>) -> Self {
         Self {
             conditions: Condition::known(status),
@@ -135,8 +135,8 @@ impl Report {
         self.frozen = true;
     }
 
-    /// Restores the node's conditions if another writer changed them. A controller marks a pod as
-    /// not Ready after its node's silence.
+    /// Notes whether another writer has changed the conditions that the node owns, so that they are
+    /// restored. For example, a controller marks pods as not Ready when their node is unreachable.
     pub(super) fn compare(&mut self, revision: Revision, status: PodStatus<'_>) {
         let Some(own) = self
             .acknowledged
@@ -156,13 +156,13 @@ impl Report {
         }
     }
 
-    /// Whether the latest status is acknowledged or in flight.
+    /// Returns whether the latest status is acknowledged or in flight.
     pub(super) fn is_current(&self) -> bool {
         let is_acknowledged = self.acknowledged.is_some() && !self.is_overwritten;
         !self.outdated && self.due.is_none() && (self.in_flight.is_some() || is_acknowledged)
     }
 
-    /// Whether no request is due or in flight.
+    /// Returns whether no request is due or in flight.
     pub(super) fn is_idle(&self) -> bool {
         self.due.is_none() && self.in_flight.is_none()
     }
@@ -173,13 +173,14 @@ impl Report {
 }
 
 impl PodWorker {
-    /// Whether the pod is deleted, and the agent has yet to stop it or to confirm that. A finalizer
-    /// does not count.
+    /// Returns whether the pod is being deleted and the agent has yet to stop it or confirm the
+    /// deletion. Waiting for a finalizer does not count.
     pub(crate) fn is_deleting(&self) -> bool {
         self.deleting && !self.report.deleted
     }
 
-    /// Sends all gathered changes in one patch, once no input waits and no request is in flight.
+    /// Sends all accumulated changes in one patch, once no input is waiting and no request is in
+    /// flight.
     pub(super) fn report(&mut self, context: &mut Context<'_>) {
         let now = context.now;
         self.report.outdated = self.report.in_flight.is_some();
@@ -191,8 +192,8 @@ impl PodWorker {
             return;
         }
         self.report.due = None;
-        // Without a readiness probe a kubelet reports `Running` and `Ready` in one status, and
-        // clients rely on that.
+        // Without a readiness probe, the kubelet reports `Running` and `Ready` in the same status,
+        // and clients rely on that.
         let is_early = self.step == Step::Running
             && self.containers.iter().any(Container::is_about_to_be_ready);
         // Until the Node is Ready, the node lifecycle controller would undo each report of a ready
@@ -212,12 +213,13 @@ impl PodWorker {
             self.report.inherited = self.report.inherited && is_stored(&status, self.pod.status());
             let has_changed = self.report.acknowledged.as_ref() != Some(&summary);
             // While the Node is not Ready, the agent and the node lifecycle controller would undo
-            // each other's writes without end.
+            // each other's writes forever.
             let restores = self.report.is_overwritten && !context.shared.is_unready;
             if !self.report.inherited && (has_changed || restores) {
                 return self.send_status(status, summary, context);
             }
         }
+        // Delete last, after the final status has been sent and the sandbox removed.
         if self.deleting && self.step == Step::Ended && self.sandbox == Sandbox::Removed {
             self.send_delete(context);
         }
@@ -255,10 +257,11 @@ impl PodWorker {
 
     fn send_status(&mut self, status: Value, summary: Summary, context: &mut Context<'_>) {
         let user = UserInfo::node(&context.shared.config.name);
+        // The UID keeps the patch from being applied to a new pod with the same name.
         let mut patch = json!({"metadata": {"uid": self.pod.uid.as_str()}});
         patch["status"] = status;
-        // Conditions merge by type, so a condition goes only by a directive. A pod of the first
-        // generation was never resized.
+        // Conditions merge by type, so removing one takes a `$patch` directive. A pod in its first
+        // generation has never been resized.
         if self.pod.metadata().generation > 1
             && let Some(Value::Array(conditions)) = patch["status"].get_mut("conditions")
         {
@@ -288,8 +291,8 @@ impl PodWorker {
         self.report.in_flight = Some((id, Sent::Delete));
     }
 
-    /// The API server answered. 404 and 409 mean that it has another pod of this name or none: the
-    /// watch will say so.
+    /// Handles the API server's response. A 404 or 409 means that the pod was deleted or replaced,
+    /// which the watch will report.
     pub(crate) fn answered(&mut self, id: RequestId, response: &Response, context: &Context<'_>) {
         if self.tokens.answered(id, response, context.now) {
             self.objects_changed = true;
@@ -310,7 +313,7 @@ impl PodWorker {
                 self.report.revision = revision_of(&response.bytes()).unwrap_or_default();
                 self.report.acknowledged = Some(summary);
                 self.report.is_overwritten = false;
-                // The watch may have told of a later write already.
+                // The watch may already have delivered a later write.
                 if self.pod.revision > self.report.revision {
                     self.report.compare(self.pod.revision, self.pod.status());
                 }

@@ -1,8 +1,8 @@
-//! Resizing a pod in place. A size is first wanted by the spec, then allocated by the node, then
-//! applied by the runtime.
+//! In-place pod resizing. A new size is first requested in the spec, then allocated by the node,
+//! and finally applied by the runtime.
 //!
-//! The worker's own pod always has the allocated size, so containers, the downward API and
-//! checkpoints never see a size without room.
+//! The worker's copy of the pod always has the allocated size, so containers, the downward API and
+//! checkpoints never see a size that does not fit.
 
 use std::sync::Arc;
 
@@ -14,22 +14,23 @@ use crate::admission::{INFEASIBLE, Ledger, Rejection};
 /// The state of a pod's resize.
 #[derive(Debug, Default)]
 pub(super) struct Resize {
-    /// The pod as the API has it, while its size is not allocated.
+    /// The pod as it is in the API, while its size has not been allocated.
     wanted: Option<Arc<PodView>>,
-    /// Why the node could not allocate it.
+    /// The reason why the node could not allocate the size.
     pub(super) pending: Option<Rejection>,
-    /// Whether the Event `ResizeCompleted` is still due.
+    /// Whether the `ResizeCompleted` Event has yet to be emitted.
     has_started: bool,
 }
 
 impl Resize {
-    /// Whether the node has allocated the size of the spec.
+    /// Returns whether the node has allocated the size in the spec.
     pub(super) fn is_allocated(&self) -> bool {
         self.wanted.is_none()
     }
 
-    /// Takes a pod from the API, and returns it with the size of `allocated`.
+    /// Accepts a pod from the API, and returns it with the size of `allocated`.
     pub(super) fn hold_back(&mut self, pod: Arc<PodView>, allocated: &Value) -> Arc<PodView> {
+        // An earlier rejection no longer applies if the requested size has changed.
         if !self
             .wanted
             .take()
@@ -46,12 +47,12 @@ impl Resize {
 }
 
 impl PodWorker {
-    /// Whether the spec has a size that the node has not looked at.
+    /// Returns whether the spec has a size that the node has not considered yet.
     pub(crate) fn has_new_resize(&self) -> bool {
         self.resize.wanted.is_some() && self.resize.pending.is_none()
     }
 
-    /// Takes the room of the wanted size from the ledger; `false`: the resize has to wait.
+    /// Allocates the requested size in the ledger. Returns `false` if the resize has to wait.
     pub(crate) fn allocate(&mut self, ledger: &mut Ledger, context: &mut Context<'_>) -> bool {
         let goes_on = matches!(self.step, Step::Preparing | Step::Running);
         let Some(wanted) = self.resize.wanted.clone().filter(|_| goes_on) else {
@@ -90,11 +91,12 @@ impl PodWorker {
             ..Resize::default()
         };
         self.pod = wanted;
+        // Downward API volumes may expose the resources, so they need a refresh.
         self.objects_changed = true;
         true
     }
 
-    /// The runtime changed a container's limits, or says why not.
+    /// Handles the result of resizing a container.
     pub(crate) fn resized(
         &mut self,
         id: &ContainerId,

@@ -1,4 +1,4 @@
-//! The restart action `RestartAllContainers`: the pod begins again with its first init container,
+//! The `RestartAllContainers` restart action. The pod starts over from its first init container,
 //! and keeps its sandbox and volumes.
 //!
 //! Source:
@@ -14,10 +14,10 @@ use crate::restart::CrashLoop;
 /// The state of a pod's restarts.
 #[derive(Debug)]
 pub(super) struct RestartAll {
-    /// WebAssembly starts within a millisecond, so a pod without a back-off would take a whole
-    /// core.
+    /// WebAssembly starts within a millisecond, so without backoff a restarting pod would use a
+    /// whole core.
     crash_loop: CrashLoop,
-    /// While a restart is under way: the earliest time at which the pod begins again.
+    /// The earliest time at which the pod starts over, while a restart is in progress.
     pub(super) until: Option<Instant>,
     pub(super) has_happened: bool,
 }
@@ -33,7 +33,7 @@ impl RestartAll {
 }
 
 impl PodWorker {
-    /// Begins or continues a restart; `true` while no container may start.
+    /// Starts or continues a restart. Returns `true` while no container may start.
     pub(super) fn advance_restart(&mut self, context: &mut Context<'_>) -> bool {
         let now = context.now.mono;
         let restart = &mut self.restart;
@@ -69,8 +69,8 @@ impl PodWorker {
         waits
     }
 
-    /// Whether the pod repeats its init containers after its main containers ran. Its phase does
-    /// not go back to `Pending`.
+    /// Returns whether the pod is repeating its init containers after its main containers have run.
+    /// Its phase must not go back to `Pending`.
     pub(super) fn initializes_again(&self) -> bool {
         let ran = || {
             self.containers

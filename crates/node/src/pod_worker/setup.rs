@@ -19,9 +19,9 @@ use crate::spec::resolver;
 use crate::volume::contents;
 use crate::{NodeConfig, Output, RuntimeFeature, RuntimeInfo};
 
-/// How long to wait before a sandbox, a volume or an address is tried again.
+/// The delay before retrying to set up a sandbox, a volume or an address.
 const RETRY: Duration = Duration::from_secs(10);
-/// The longest wait between pulls of an image volume, as for a container's image.
+/// The maximum backoff between pulls of an image volume, the same as for a container's image.
 const PULL_RETRY_MAX: Duration = Duration::from_mins(5);
 
 /// The pod's sandbox.
@@ -30,7 +30,7 @@ pub(super) enum Sandbox {
     None,
     Creating,
     Ready,
-    /// It could not be created, or there was no address.
+    /// Creation failed, or no address was available.
     BackOff {
         until: Instant,
     },
@@ -38,16 +38,15 @@ pub(super) enum Sandbox {
     Removed,
 }
 
-/// One volume.
 #[derive(Debug)]
 pub(super) struct VolumeState {
     /// The contents last given to the runtime, or the error that prevented it.
     wanted: Result<VolumeSource, String>,
-    /// Whether the runtime has it.
+    /// Whether the runtime has written the volume.
     written: bool,
-    /// When to retry after the runtime's refusal.
+    /// When to retry after a failed write.
     retry: Option<Instant>,
-    /// The waits between failed pulls of an image volume.
+    /// The backoff between failed pulls of an image volume.
     backoff: Backoff,
 }
 
@@ -62,7 +61,8 @@ impl PodWorker {
             .values()
             .filter_map(|volume| volume.retry)
             .min();
-        // A pod that waits for its sandbox asks for no token, so a due one must not wake it.
+        // A pod that is waiting for its sandbox does not request tokens, so a due token must not
+        // wake it.
         let asks = self.step != Step::Preparing
             || matches!(self.sandbox, Sandbox::Creating | Sandbox::Ready);
         [sandbox, volumes, self.tokens.next_wakeup().filter(|_| asks)]
@@ -71,7 +71,7 @@ impl PodWorker {
             .min()
     }
 
-    /// Makes the sandbox and meanwhile the volumes, then lets the containers begin.
+    /// Creates the sandbox and the volumes concurrently, and then lets the containers start.
     pub(super) fn prepare(&mut self, context: &mut Context<'_>) {
         if self.sandbox_is_due(context) {
             match self.decide_runtime(context) {
@@ -164,8 +164,9 @@ impl PodWorker {
         context.command(RuntimeCommand::CreateSandbox(sandbox));
     }
 
-    /// Chooses the sandbox's runtime. The RuntimeClass or annotation decides, then the node's only
-    /// runtime, an earlier choice, and finally the images. `None` while the images are unknown.
+    /// Chooses the sandbox's runtime. In order of precedence: the RuntimeClass or annotation, the
+    /// node's only runtime, an earlier choice, and the images. Returns `None` while the images are
+    /// unknown.
     fn decide_runtime(&mut self, context: &Context<'_>) -> Result<Option<RuntimeKind>, String> {
         let asked = self
             .asked_runtime(context)?
@@ -180,8 +181,8 @@ impl PodWorker {
         Ok(self.runtime)
     }
 
-    /// Records the sandbox's runtime. A requested runtime runs all containers. So does a runtime
-    /// inside this process, because no other container can join its network.
+    /// Records the sandbox's runtime. A runtime that the pod requested runs all its containers. So
+    /// does an in-process runtime, because no other container can join its network.
     pub(super) fn set_runtime(&mut self, runtime: RuntimeKind, is_asked: bool) {
         self.runtime = Some(runtime);
         self.only = (is_asked || runtime != RuntimeKind::Container).then_some(runtime);
@@ -190,9 +191,9 @@ impl PodWorker {
         }
     }
 
-    /// The runtime whose sandbox fits all containers. The first OCI image decides at once.
-    /// WebAssembly needs all images to be known. If no image can decide any more, the node's first
-    /// runtime wins.
+    /// Returns the runtime whose sandbox suits all containers. A single Linux container image
+    /// settles it, whereas WebAssembly requires all images to be known. If no image can decide
+    /// anymore, the node's first runtime is used.
     fn runtime_of_images(&self, context: &Context<'_>) -> Option<RuntimeKind> {
         let mut deciding = self
             .containers
@@ -213,7 +214,7 @@ impl PodWorker {
             .max()
     }
 
-    /// Asks for the first unknown image, because the images choose the sandbox's runtime.
+    /// Requests the first unknown image, because the images determine the sandbox's runtime.
     fn ask_image(&mut self, context: &mut Context<'_>) {
         let pod = Arc::clone(&self.pod);
         let unknown = |container: &&mut Container| {
@@ -224,7 +225,7 @@ impl PodWorker {
         }
     }
 
-    /// The runtime that the pod asks for by its RuntimeClass and its annotations, if it does.
+    /// Returns the runtime that the pod requests through its RuntimeClass or annotation, if any.
     fn asked_runtime(&self, context: &Context<'_>) -> Result<Option<RuntimeKind>, String> {
         let (class, annotation) = self.pod.runtime();
         let of_class = match class {
@@ -261,7 +262,7 @@ impl PodWorker {
         Ok(asked)
     }
 
-    /// Takes the result of creating the sandbox.
+    /// Handles the result of creating the sandbox.
     pub(crate) fn sandbox_created(
         &mut self,
         result: Result<(), String>,
@@ -285,19 +286,19 @@ impl PodWorker {
             reasons::FAILED_CREATE_POD_SANDBOX,
             message,
         );
-        // There are none without a sandbox.
+        // Volumes cannot exist without a sandbox, so they must be written again.
         self.volumes.clear();
         self.sandbox = Sandbox::BackOff {
             until: context.now.mono + RETRY,
         };
     }
 
-    /// Asks for the tokens of the pod's volumes; says whether each is there or refused.
+    /// Requests the tokens for the pod's volumes. Returns whether each has been issued or denied.
     pub(super) fn request_tokens(&mut self, context: &mut Context<'_>) -> bool {
         !context.shared.config.service_account_tokens || self.tokens.request(&self.pod, context)
     }
 
-    /// Gives the runtime every volume whose contents are new. Reports each distinct failure once.
+    /// Writes every volume whose contents have changed. Each distinct failure is reported once.
     pub(super) fn refresh_volumes(&mut self, context: &mut Context<'_>) {
         let pod = Arc::clone(&self.pod);
         let now = context.now.mono;
@@ -344,6 +345,7 @@ impl PodWorker {
                     volume: volume.name().into(),
                     source: source.clone(),
                 }),
+                // The claim's directory is still being created, which is not worth a warning.
                 Err(why) if why == crate::volume::claim::FOLDER_PENDING => {}
                 Err(why) => self.mount_failed(volume.name(), why, context),
             }
@@ -370,7 +372,7 @@ impl PodWorker {
         );
     }
 
-    /// Takes the result of writing a volume.
+    /// Handles the result of writing a volume.
     pub(crate) fn volume_written(
         &mut self,
         name: &str,
@@ -381,6 +383,7 @@ impl PodWorker {
             return;
         };
         let is_image = matches!(volume.wanted, Ok(VolumeSource::Image { .. }));
+        // Show a failed pull in the status of each container that is waiting for the volume.
         if is_image {
             let failure = result
                 .as_ref()
@@ -417,7 +420,7 @@ impl PodWorker {
         }
     }
 
-    /// Gives everything back once nothing runs any more.
+    /// Releases the pod's resources once nothing is running.
     pub(super) fn clean_up(&mut self, context: &mut Context<'_>) {
         match self.sandbox {
             Sandbox::Removing | Sandbox::Removed => {}
@@ -430,12 +433,13 @@ impl PodWorker {
         debug_assert!(!self.containers.iter().any(Container::is_alive));
     }
 
-    /// The sandbox is gone.
+    /// Handles the removal of the sandbox.
     pub(crate) fn sandbox_removed(&mut self, context: &mut Context<'_>) {
         if self.sandbox != Sandbox::Removing {
             return;
         }
         self.sandbox = Sandbox::Removed;
+        // Release the address only now, so that no other pod gets it while the sandbox exists.
         if let Some(address) = self.address.filter(|_| self.holds_address) {
             self.holds_address = false;
             context.shared.addresses.free(address);
@@ -446,7 +450,7 @@ impl PodWorker {
     }
 }
 
-/// The runtime of a pod's sandbox, by the container ids in its status. The pod may mix both
+/// Determines the sandbox's runtime from the container IDs in a pod's status. A pod may mix both
 /// runtimes.
 pub(super) fn runtime_of(status: PodStatus<'_>, config: &NodeConfig) -> Option<RuntimeKind> {
     status
@@ -465,7 +469,7 @@ fn namespaces(pod: &PodView) -> Namespaces {
     }
 }
 
-/// The ports of the node that the runtime opens for the pod.
+/// Returns the host ports that the runtime opens for the pod.
 fn host_ports(pod: &PodView) -> Vec<HostPort> {
     let forwarded = pod
         .spec()

@@ -1,4 +1,4 @@
-//! The ServiceAccount tokens of a pod's projected volumes: the node requests them before it writes
+//! The ServiceAccount tokens in a pod's projected volumes. The node requests them before it writes
 //! the volumes, and renews them before they expire.
 
 use std::collections::BTreeMap;
@@ -17,29 +17,27 @@ use crate::spec::pod_spec::PodView;
 
 /// The default lifetime of a token, in seconds.
 const SECONDS_DEFAULT: i64 = 3600;
-/// The node renews a token after this share of its lifetime, or after a day (as kubelets do).
+/// Like the kubelet, the node renews a token after this percentage of its lifetime, or after a day.
 const REFRESH_PERCENT: u32 = 80;
 const REFRESH_MAX: Duration = Duration::from_hours(24);
-/// The wait after a failed request for a token.
+/// The delay after a failed token request.
 const RETRY: Duration = Duration::from_secs(10);
 
-/// The key of a pod's token: audience and seconds.
+/// Identifies a pod's token by its audience and its lifetime in seconds.
 pub(crate) type TokenKey = (String, i64);
 
-/// A token as it is kept across restarts of the agent.
+/// A token that is kept across restarts of the agent.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct TokenCheckpoint {
-    /// The audience; empty: the API server.
+    /// The audience, or empty for the API server.
     pub audience: String,
     /// The requested lifetime in seconds.
     pub seconds: i64,
-    /// The token.
     pub token: String,
     /// When the node received the token.
     pub since: Timestamp,
 }
 
-/// A pod's tokens.
 #[derive(Debug, Default)]
 pub(crate) struct Tokens {
     by_key: BTreeMap<TokenKey, Token>,
@@ -49,12 +47,12 @@ pub(crate) struct Tokens {
 struct Token {
     text: Result<String, String>,
     since: Timestamp,
-    /// When it is asked for again.
+    /// When to request the token again.
     due: Instant,
     asked: Option<RequestId>,
 }
 
-/// The key of the token that a projection requests.
+/// Returns the key of the token that a projection requests.
 pub(crate) fn key_of(source: ServiceAccountTokenProjection<'_>) -> TokenKey {
     (
         source.audience().into(),
@@ -63,8 +61,8 @@ pub(crate) fn key_of(source: ServiceAccountTokenProjection<'_>) -> TokenKey {
 }
 
 impl Tokens {
-    /// The tokens that were kept. They are due at once, because the cluster may have replaced its
-    /// key meanwhile.
+    /// Restores checkpointed tokens. They are due for renewal immediately, because the cluster may
+    /// have replaced its signing key.
     pub(super) fn restore(kept: Vec<TokenCheckpoint>, now: Now) -> Self {
         let token = |kept: TokenCheckpoint| {
             let key = (kept.audience, kept.seconds);
@@ -83,15 +81,15 @@ impl Tokens {
         }
     }
 
-    /// Follows the wall clock, by which tokens expire.
+    /// Recomputes the renewal times, because tokens expire by the wall clock.
     pub(super) fn clock_jumped(&mut self, now: Now) {
         for ((_, seconds), token) in &mut self.by_key {
             token.due = token.due.min(due(*seconds, token.since, now));
         }
     }
 
-    /// Makes every token due. The answer to an open request may have the old key's signature, so it
-    /// does not count.
+    /// Makes every token due for renewal. Pending requests are abandoned, because their tokens may
+    /// be signed with the old key.
     pub(super) fn renew(&mut self, now: Instant) {
         for token in self.by_key.values_mut() {
             token.due = now;
@@ -117,7 +115,7 @@ impl Tokens {
         self.by_key.iter().filter_map(kept).collect()
     }
 
-    /// A token, or why its request failed; `None` before the first answer.
+    /// Returns a token or the reason why its request failed, or `None` before the first response.
     pub(crate) fn text(&self, key: &TokenKey) -> Option<Result<Bytes, String>> {
         match &self.by_key.get(key)?.text {
             Ok(text) if text.is_empty() => None,
@@ -134,7 +132,8 @@ impl Tokens {
             .min()
     }
 
-    /// Requests missing and due tokens. Returns whether every token is present or refused.
+    /// Requests the tokens that are missing or due. Returns whether every token has been issued or
+    /// denied.
     pub(super) fn request(&mut self, pod: &PodView, context: &mut Context<'_>) -> bool {
         for key in keys(pod) {
             let now = context.now;
@@ -154,7 +153,8 @@ impl Tokens {
         self.by_key.iter().all(|(key, _)| self.text(key).is_some())
     }
 
-    /// Takes the answer to one of its requests; false when it is none of them.
+    /// Handles the response to a token request. Returns `false` if `id` is not one of those
+    /// requests.
     pub(super) fn answered(&mut self, id: RequestId, response: &Response, now: Now) -> bool {
         let found = self
             .by_key
@@ -174,7 +174,7 @@ impl Tokens {
             }
             (why, _) => {
                 let why = why.unwrap_or_else(|| "the answer has no token".into());
-                // The pod keeps using its existing token.
+                // If the pod already has a token, it keeps using that one.
                 if token.text.as_ref().map_or(true, String::is_empty) {
                     token.text = Err(format!("failed to fetch token: {why}"));
                 }
@@ -185,14 +185,14 @@ impl Tokens {
     }
 }
 
-/// The time until the renewal of a token with this lifetime.
+/// Returns the time until a token with this lifetime is renewed.
 fn refresh(seconds: i64) -> Duration {
     let whole = Duration::from_secs(seconds.unsigned_abs());
     (whole * REFRESH_PERCENT / 100).min(REFRESH_MAX)
 }
 
-/// When to renew a token that came at `since`. A token from the future is not valid yet, so the
-/// node replaces it at once.
+/// Returns when to renew a token received at `since`. A token from the future is not valid yet, so
+/// it is replaced immediately.
 fn due(seconds: i64, since: Timestamp, now: Now) -> Instant {
     if since > now.wall {
         now.mono
@@ -201,7 +201,7 @@ fn due(seconds: i64, since: Timestamp, now: Now) -> Instant {
     }
 }
 
-/// The tokens that the pod's volumes ask for.
+/// Returns the tokens that the pod's volumes require.
 fn keys(pod: &PodView) -> impl Iterator<Item = TokenKey> {
     let sources = pod
         .spec()

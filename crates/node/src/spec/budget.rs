@@ -1,18 +1,18 @@
-//! Bounds on the expansion of a pod's spec. References multiply: a spec of a kilobyte can name
-//! gigabytes.
+//! Limits on the expansion of a pod's spec. References multiply, so a one-kilobyte spec can expand
+//! to gigabytes.
 
 use std::cell::Cell;
 
-/// The bytes of the variables and arguments of a container: twice Linux's default limit.
+/// The size limit of a container's variables and arguments, which is twice Linux's default.
 const CONTAINER_BYTES_MAX: usize = 4 << 20;
-/// The same for all containers of a pod, which get equal shares.
+/// The same limit for a whole pod, split equally among its containers.
 const POD_BYTES_MAX: usize = 32 << 20;
-/// The bytes of the files that the node writes into a pod's volumes.
+/// The size limit of the files that the node writes into a pod's volumes.
 const VOLUMES_BYTES_MAX: usize = 64 << 20;
-/// The levels of a path in a volume. Runtimes make and remove folders recursively.
+/// The maximum depth of a path in a volume. Runtimes create and remove directories recursively.
 const PATH_LEVELS_MAX: usize = 64;
 
-/// Bytes that a caller pays before it allocates them.
+/// A byte budget that callers charge before they allocate.
 #[derive(Debug)]
 pub(crate) struct Budget {
     subject: &'static str,
@@ -21,7 +21,8 @@ pub(crate) struct Budget {
 }
 
 impl Budget {
-    /// For the variables and arguments of one container, in a pod with this many containers.
+    /// Creates the budget for one container's variables and arguments, in a pod with this many
+    /// containers.
     pub(crate) fn of_container(containers: usize) -> Self {
         let limit = CONTAINER_BYTES_MAX.min(POD_BYTES_MAX / containers.max(1));
         Self {
@@ -31,7 +32,7 @@ impl Budget {
         }
     }
 
-    /// For all volumes of a pod.
+    /// Creates the budget for all volumes of a pod.
     pub(crate) fn of_volumes() -> Self {
         Self {
             subject: "the files of the pod's volumes",
@@ -40,7 +41,7 @@ impl Budget {
         }
     }
 
-    /// Pays bytes. After the first error every call fails.
+    /// Charges `bytes` to the budget. After the first error, every call fails.
     pub(crate) fn spend(&self, bytes: usize) -> Result<(), String> {
         self.spent.set(self.spent.get().saturating_add(bytes));
         if self.spent.get() > self.limit {
@@ -53,7 +54,7 @@ impl Budget {
     }
 }
 
-/// The levels of a path in a volume, or an error where they are too many.
+/// Returns the depth of a path in a volume, or an error if it is too deep.
 pub(crate) fn levels(path: &str) -> Result<usize, String> {
     let levels = path.split('/').count();
     if levels > PATH_LEVELS_MAX {

@@ -1,7 +1,7 @@
-//! Registry credentials: `imagePullSecrets` and docker's configuration files.
+//! Registry credentials from `imagePullSecrets` and Docker configuration files.
 //!
-//! Entries match images by the kubelet's rule: `*` within a host part, equal ports, and a prefix of
-//! the repository. The longest match comes first.
+//! Entries match images by the kubelet's rules: `*` is a wildcard within a host label, ports must
+//! be equal, and the path is a prefix of the repository. The longest match comes first.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,7 @@ use crate::context::Context;
 use crate::objects::Objects;
 use crate::spec::pod_spec::PodView;
 
-/// The two types of Secrets with passwords of registries, and the key that each has them under.
+/// The two Secret types that hold registry credentials, each with its data key.
 const PULL_SECRETS: [(&str, &str); 2] = [
     (DOCKER_CONFIG_JSON_SECRET, ".dockerconfigjson"),
     (DOCKERCFG_SECRET, ".dockercfg"),
@@ -27,23 +27,23 @@ const DOCKER_HUB: [&str; 3] = [
     "registry-1.docker.io",
     "registry.hub.docker.com",
 ];
-/// The logins of one keyring that are tried for an image.
+/// The maximum number of logins from one keyring that are tried for an image.
 const LOGINS_MAX: usize = 16;
 
-/// Passwords by their scope: a host, perhaps with a port and the beginning of a path.
+/// Registry credentials, keyed by a host with an optional port and path prefix.
 #[derive(Debug, Default)]
 pub struct Keyring {
     entries: BTreeMap<String, Vec<Login>>,
 }
 
-/// A `config.json` of docker.
+/// Docker's `config.json`.
 #[derive(Deserialize)]
 struct DockerConfig {
     #[serde(default)]
     auths: BTreeMap<String, Entry>,
 }
 
-/// One registry of it.
+/// The credentials for one registry.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Entry {
@@ -59,18 +59,18 @@ impl Keyring {
     ///
     /// # Errors
     ///
-    /// When the file is invalid, or an entry is not a user and password.
+    /// Fails if the file is invalid, or if an entry's `auth` is not a username and password.
     pub fn add_docker_config(&mut self, text: &[u8]) -> Result<(), String> {
         let config: DockerConfig =
             serde_json::from_slice(text).map_err(|error| error.to_string())?;
         self.add_entries(config.auths)
     }
 
-    /// Adds an old `.dockercfg`, which has the registries at its top level.
+    /// Adds a legacy `.dockercfg`, which lists the registries at its top level.
     ///
     /// # Errors
     ///
-    /// When the file is invalid, or an entry is not a user and password.
+    /// Fails if the file is invalid, or if an entry's `auth` is not a username and password.
     pub fn add_dockercfg(&mut self, text: &[u8]) -> Result<(), String> {
         self.add_entries(serde_json::from_slice(text).map_err(|error| error.to_string())?)
     }
@@ -97,12 +97,13 @@ impl Keyring {
         Ok(())
     }
 
-    /// The logins for an image, the most specific first. An invalid name has none.
+    /// Returns the logins for an image, most specific first. An invalid name has none.
     pub fn logins(&self, image: &str) -> Vec<Login> {
         let Ok(canonical) = canonical_image_name(image) else {
             return Vec::new();
         };
         let repository = repository_of(&canonical);
+        // A key sorts after its own prefixes, so reverse order puts the longer one first.
         let matching = self
             .entries
             .iter()
@@ -131,8 +132,8 @@ fn decode(auth: &str) -> Option<Login> {
     })
 }
 
-/// `host[:port][/path]` of a server as people write it: with or without a scheme, with the version
-/// of the API behind it.
+/// Normalizes a server to `host[:port][/path]`. Users may write it with a scheme and an API
+/// version.
 fn key_of(server: &str) -> String {
     let server = server
         .strip_prefix("https://")
@@ -160,7 +161,7 @@ fn key_of(server: &str) -> String {
     }
 }
 
-/// Whether an entry is for a repository.
+/// Returns whether a keyring entry applies to a repository.
 fn matches(key: &str, repository: &str) -> bool {
     let (key_host, key_path) = key.split_once('/').unwrap_or((key, ""));
     let (host, path) = repository.split_once('/').unwrap_or((repository, ""));
@@ -177,11 +178,12 @@ fn matches(key: &str, repository: &str) -> bool {
         && path.starts_with(key_path)
 }
 
-/// `*` stands for any letters, `?` for one.
+/// Matches a glob in which `*` stands for any number of characters and `?` for one.
 fn glob_matches(glob: &str, part: &str) -> bool {
     let mut glob = glob.chars();
     let mut part = part.chars();
-    // Only the last `*` ever needs to take more. Going back to earlier ones would be exponential.
+    // Only backtrack to the last `*`. That is sufficient, and going back to earlier ones would take
+    // exponential time.
     let mut star = None;
     loop {
         let wanted = glob.next();
@@ -203,7 +205,7 @@ fn glob_matches(glob: &str, part: &str) -> bool {
     }
 }
 
-/// The Secrets that a pod pulls with.
+/// Returns the names of a pod's image pull Secrets.
 pub(crate) fn pull_secrets(pod: &PodView) -> impl Iterator<Item = &str> {
     pod.spec()
         .image_pull_secrets()
@@ -211,7 +213,7 @@ pub(crate) fn pull_secrets(pod: &PodView) -> impl Iterator<Item = &str> {
         .filter(|name| !name.is_empty())
 }
 
-/// As whom a pod asks for an image, and the names of the Secrets that cannot be used for it.
+/// Returns a pod's logins for an image, and the names of the Secrets that are missing or invalid.
 pub(crate) fn of_pod(pod: &PodView, image: &str, objects: &Objects) -> (Vec<Login>, Vec<String>) {
     let (mut logins, mut missing): (Vec<Login>, Vec<String>) = Default::default();
     for name in pull_secrets(pod) {
@@ -245,7 +247,7 @@ pub(crate) fn of_pod(pod: &PodView, image: &str, objects: &Objects) -> (Vec<Logi
 }
 
 impl Context<'_> {
-    /// A pod's logins for an image, and the names of its unusable Secrets.
+    /// Returns a pod's logins for an image, and the names of its unusable Secrets.
     pub(crate) fn logins(&self, pod: &PodView, image: &str) -> (Vec<Login>, Vec<String>) {
         of_pod(pod, image, &self.shared.objects)
     }

@@ -1,4 +1,4 @@
-//! The downward API: a pod's own fields, as variables and as files.
+//! The downward API, which exposes a pod's own fields as variables and files.
 
 use std::net::IpAddr;
 
@@ -19,7 +19,7 @@ pub(crate) struct Downward<'a> {
 }
 
 impl Downward<'_> {
-    /// The value of a `fieldRef`.
+    /// Resolves a `fieldRef`.
     pub(crate) fn field(&self, path: &str) -> Result<String, String> {
         let meta = Pod(self.pod.value()).metadata();
         if let Some((map, key)) = subscript(path) {
@@ -48,9 +48,8 @@ impl Downward<'_> {
         }
     }
 
-    /// The value of a `resourceFieldRef`; `own` is the container that it stands in, if it stands in
-    /// one. Where a container has no limit, its pod's limit or the node's allocatable amount stands
-    /// for it.
+    /// Resolves a `resourceFieldRef`. `own` is the container that contains the reference, if any. A
+    /// missing limit falls back to the pod's limit, and then to the node's allocatable amount.
     pub(crate) fn resource(
         &self,
         field: ResourceFieldSelector<'_>,
@@ -100,16 +99,17 @@ impl Downward<'_> {
             (value.units(), divisor.units())
         };
         let divisor = divisor.max(1);
+        // Round up, as Kubernetes does.
         Ok((value / divisor + i64::from(value % divisor != 0)).to_string())
     }
 }
 
-/// `metadata.labels['key']` as its parts.
+/// Splits `metadata.labels['key']` into the map and the key.
 fn subscript(path: &str) -> Option<(&str, &str)> {
     path.strip_suffix("']")?.split_once("['")
 }
 
-/// A map as the volume shows it: `key="value"` lines in key order.
+/// Formats a map for a volume, as `key="value"` lines sorted by key.
 fn map_lines(map: StringMap<'_>) -> String {
     let lines: Vec<String> = map
         .entries()

@@ -1,6 +1,7 @@
-//! A container's environment: references resolved, `$(NAME)` expanded, service variables added.
+//! Builds a container's environment: resolves references, expands `$(NAME)`, and adds Service
+//! variables.
 //!
-//! Source of the order and the texts: the kubelet's `makeEnvironmentVariables`.
+//! The order and the messages come from the kubelet's `makeEnvironmentVariables`.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,11 +13,11 @@ use crate::objects::{Data, Objects};
 use crate::spec::budget::Budget;
 use crate::spec::downward::Downward;
 
-/// The bytes that a variable costs beside its name and value.
+/// The overhead charged for each variable, in addition to its name and value.
 const VARIABLE_BYTES: usize = 32;
 
-/// The environment in the order in which it was defined; a later definition of a name replaces an
-/// earlier one in its place.
+/// A container's variables in the order of their definition. Redefining a name replaces its value
+/// in place.
 #[derive(Debug)]
 pub(crate) struct Environment {
     pairs: Vec<(String, String)>,
@@ -64,6 +65,7 @@ impl Environment {
                 environment.set(variable.name(), value);
             }
         }
+        // Service variables come last, and never override the container's own.
         for (name, value) in services {
             if environment.value(&name).is_none() {
                 environment.set(&name, value);
@@ -72,20 +74,19 @@ impl Environment {
         Ok(environment)
     }
 
-    /// The value of a variable.
     pub(crate) fn value(&self, name: &str) -> Option<&str> {
         self.indexes
             .get(name)
             .map(|index| self.pairs[*index].1.as_str())
     }
 
-    /// Expands `$(NAME)` in a text, as in `command` and `args`.
+    /// Expands `$(NAME)` in a string such as an element of `command` or `args`.
     pub(crate) fn expand(&self, text: &str) -> Result<String, String> {
         expand(text, &self.budget, |name| self.value(name))
     }
 
-    /// Expands `subPathExpr`, where every name must have a value: a path with a hole in it would be
-    /// shared by pods that want one each.
+    /// Expands a `subPathExpr`. Every name must have a value, because otherwise pods that expect
+    /// separate paths would share one.
     pub(crate) fn expand_path(&self, text: &str) -> Result<String, String> {
         let missing = RefCell::new(BTreeSet::new());
         let expanded = expand(text, &self.budget, |name| {
@@ -103,7 +104,6 @@ impl Environment {
         }
     }
 
-    /// The pairs.
     pub(crate) fn into_pairs(self) -> Vec<(String, String)> {
         self.pairs
     }
@@ -149,7 +149,7 @@ impl Environment {
     }
 }
 
-/// The found value. A missing one is `None` if optional, and otherwise an error.
+/// Passes `found` through, but turns a missing value into an error unless it is optional.
 fn present<T>(
     found: Option<T>,
     optional: Option<bool>,
@@ -207,7 +207,8 @@ fn value_from(
     }
 }
 
-/// The variables of Services: the API server's always, a namespace's where links are wanted.
+/// Returns the Service variables. Those of the API server are always included, and those of
+/// `namespace` if it is given.
 fn service_variables(
     objects: &Objects,
     namespace: Option<&str>,
@@ -238,6 +239,7 @@ fn service_variables(
 fn add_service(variables: &mut BTreeMap<String, String>, name: &str, service: &Value) {
     let address = Service(service).spec().cluster_ip();
     let ports = Service(service).spec().ports();
+    // A headless Service, or one without ports, gets no variables.
     let Some(first) = ports
         .clone()
         .next()
@@ -285,15 +287,16 @@ fn add_service(variables: &mut BTreeMap<String, String>, name: &str, service: &V
     }
 }
 
-/// Replaces `$(NAME)` by the value of a known name; `$$` is one `$`, and an unknown reference
-/// stays.
+/// Replaces each `$(NAME)` with its value. `$$` is an escaped `$`, and unknown references are left
+/// as they are.
 fn expand<'a>(
     text: &str,
     budget: &Budget,
     lookup: impl Fn(&str) -> Option<&'a str>,
 ) -> Result<String, String> {
     budget.spend(text.len())?;
-    // A search for `)` from each `$(` behind the last one would be quadratic.
+    // Measure the tail after the last `)` once. Searching it again for every unclosed `$(` would
+    // take quadratic time.
     let unclosed = text.rsplit(')').next().map_or(0, str::len);
     let mut out = String::with_capacity(text.len());
     let mut rest = text;

@@ -1,40 +1,40 @@
-//! The pod fields that need a feature of the runtime. Each field has a decision, so the node
-//! ignores none.
+//! The pod fields that require a runtime feature. Each field is handled explicitly, so the node
+//! never ignores one silently.
 //!
-//! Each [`coracle_runtime::RuntimeKind`] has its own features. A WebAssembly guest has no user, no
-//! system calls and no files but its own. So every field that only removes rights holds by
-//! construction. The node refuses a field that needs a missing feature. The container then waits
-//! with `CreateContainerConfigError` and a message that names the field.
+//! Each [`coracle_runtime::RuntimeKind`] has its own features. A WebAssembly guest has no user,
+//! makes no system calls, and sees only its own files. Every field that merely drops privileges is
+//! therefore satisfied by construction. The node rejects a field that requires a missing feature.
+//! The container then waits with `CreateContainerConfigError` and a message that names the field.
 //!
-//! | field | decision without features |
+//! | Field | Behavior without the feature |
 //! |---|---|
-//! | `hostNetwork`, `hostPID`, `hostIPC`, `volumeMounts[].mountPropagation` | refused: [`RuntimeFeature::HostNamespaces`] |
-//! | volumes of type `hostPath` | refused: [`RuntimeFeature::HostPaths`], which WebAssembly has where it runs on a machine |
-//! | `hostUsers`, `automountServiceAccountToken` | hold: a guest has no user |
-//! | `shareProcessNamespace` | refused: [`RuntimeFeature::SharedProcesses`] |
-//! | `privileged`, `capabilities.add` (but `NET_BIND_SERVICE`: every port may be listened on; and `SYS_PTRACE`, which `kubectl debug` adds: there is no process to trace), `runAsUser: 0`, `procMount`, `sysctls` | refused: [`RuntimeFeature::Privileges`] |
-//! | `runAsNonRoot`, other `runAsUser`, `runAsGroup`, `supplementalGroups`, `fsGroup` and their policies | hold: guests see neither users nor groups, and read and write their volumes regardless |
-//! | `capabilities.drop`, `allowPrivilegeEscalation` | hold: a guest has no capabilities |
-//! | `readOnlyRootFilesystem` | honoured |
-//! | `seccompProfile`, `appArmorProfile` | `RuntimeDefault` and `Unconfined` hold, `Localhost` is refused: [`RuntimeFeature::SecurityProfiles`] |
-//! | `seLinuxOptions` | refused: [`RuntimeFeature::SecurityProfiles`] |
-//! | `windowsOptions` | refused: [`RuntimeFeature::Windows`]; `spec.os` is checked at admission |
-//! | `stdin`, `stdinOnce` | refused: [`RuntimeFeature::Input`], which WebAssembly has as well |
-//! | `tty` | refused: [`RuntimeFeature::Terminal`], which WebAssembly has as well |
-//! | `volumeDevices` | refused: [`RuntimeFeature::BlockDevices`] |
-//! | `ports[].hostPort` | refused: [`RuntimeFeature::HostPorts`] |
-//! | `dnsPolicy: None`, `dnsConfig` | refused: [`RuntimeFeature::Resolver`]; with `Default` the cluster's names are found as well |
-//! | `hostname`, `hostnameOverride`, `subdomain`, `setHostnameAsFQDN`, `hostAliases` | honoured: in the sandbox, and where the node's driver finds names |
-//! | `lifecycle.stopSignal` | `SIGTERM` holds, others are refused: [`RuntimeFeature::StopSignals`] |
-//! | `restartPolicy` and `restartPolicyRules` of a container | honoured |
-//! | `resources` of the pod | honoured: [`coracle_runtime::SharedLimits`] |
-//! | `resourceClaims` | refused: [`RuntimeFeature::ResourceClaims`] |
-//! | `runtimeClassName` | honoured: a handler that the node does not have keeps the sandbox from being made |
-//! | `imagePullSecrets` | honoured: an image is asked for as these users, in order |
-//! | `ephemeralContainers` | honoured; `targetContainerName` names a container whose processes are seen where all of the pod's are |
-//! | resizing in place | honoured |
+//! | `hostNetwork`, `hostPID`, `hostIPC`, `volumeMounts[].mountPropagation` | rejected: [`RuntimeFeature::HostNamespaces`] |
+//! | `hostPath` volumes | rejected: [`RuntimeFeature::HostPaths`], which WebAssembly has when it runs on a real machine |
+//! | `hostUsers`, `automountServiceAccountToken` | satisfied: a guest has no user |
+//! | `shareProcessNamespace` | rejected: [`RuntimeFeature::SharedProcesses`] |
+//! | `privileged`, `capabilities.add`, `runAsUser: 0`, `procMount`, `sysctls` | rejected: [`RuntimeFeature::Privileges`]. Two capabilities are allowed: `NET_BIND_SERVICE`, because a guest may listen on any port, and `SYS_PTRACE`, which `kubectl debug` adds, because there is no process to trace |
+//! | `runAsNonRoot`, any other `runAsUser`, `runAsGroup`, `supplementalGroups`, `fsGroup` and their policies | satisfied: guests see neither users nor groups, and can read and write their volumes regardless |
+//! | `capabilities.drop`, `allowPrivilegeEscalation` | satisfied: a guest has no capabilities |
+//! | `readOnlyRootFilesystem` | honored |
+//! | `seccompProfile`, `appArmorProfile` | `RuntimeDefault` and `Unconfined` are satisfied, and `Localhost` is rejected: [`RuntimeFeature::SecurityProfiles`] |
+//! | `seLinuxOptions` | rejected: [`RuntimeFeature::SecurityProfiles`] |
+//! | `windowsOptions` | rejected: [`RuntimeFeature::Windows`]. `spec.os` is checked at admission |
+//! | `stdin`, `stdinOnce` | rejected: [`RuntimeFeature::Input`], which WebAssembly has |
+//! | `tty` | rejected: [`RuntimeFeature::Terminal`], which WebAssembly has |
+//! | `volumeDevices` | rejected: [`RuntimeFeature::BlockDevices`] |
+//! | `ports[].hostPort` | rejected: [`RuntimeFeature::HostPorts`] |
+//! | `dnsPolicy: None`, `dnsConfig` | rejected: [`RuntimeFeature::Resolver`]. With `Default`, cluster names also resolve |
+//! | `hostname`, `hostnameOverride`, `subdomain`, `setHostnameAsFQDN`, `hostAliases` | honored in the sandbox and in the node driver's name resolution |
+//! | `lifecycle.stopSignal` | `SIGTERM` is satisfied, and other signals are rejected: [`RuntimeFeature::StopSignals`] |
+//! | a container's `restartPolicy` and `restartPolicyRules` | honored |
+//! | pod-level `resources` | honored: [`coracle_runtime::SharedLimits`] |
+//! | `resourceClaims` | rejected: [`RuntimeFeature::ResourceClaims`] |
+//! | `runtimeClassName` | honored: sandbox creation fails if the node does not have the handler |
+//! | `imagePullSecrets` | honored: the credentials are tried in order |
+//! | `ephemeralContainers` | honored: the processes of `targetContainerName` are visible if all of the pod's processes are |
+//! | in-place resizing | honored |
 //!
-//! This module has the policy. A runtime only declares its features.
+//! The policy lives in this module. A runtime only declares its features.
 
 use std::collections::BTreeSet;
 
@@ -47,25 +47,25 @@ use serde_json::Value;
 pub enum RuntimeFeature {
     /// The host's network, processes, IPC and mounts.
     HostNamespaces,
-    /// Volumes that are folders of the host.
+    /// Volumes that mount a directory of the host.
     HostPaths,
-    /// Containers of a pod that see each other's processes.
+    /// A process namespace shared by a pod's containers.
     SharedProcesses,
-    /// Root, Linux capabilities, kernel parameters.
+    /// Running as root, Linux capabilities and kernel parameters.
     Privileges,
-    /// Profiles of seccomp and AppArmor from the node, and SELinux labels.
+    /// The node's seccomp and AppArmor profiles, and SELinux labels.
     SecurityProfiles,
-    /// A standard input for attached clients.
+    /// Standard input for attached clients.
     Input,
-    /// Terminals.
+    /// Pseudo-terminals.
     Terminal,
     /// Volumes as block devices.
     BlockDevices,
-    /// Ports of the node's own address.
+    /// Ports on the node's own address.
     HostPorts,
-    /// A resolver that can be configured.
+    /// A configurable DNS resolver.
     Resolver,
-    /// Signals to stop with other than SIGTERM.
+    /// Stop signals other than `SIGTERM`.
     StopSignals,
     /// Dynamically allocated devices.
     ResourceClaims,
@@ -74,7 +74,7 @@ pub enum RuntimeFeature {
 }
 
 impl RuntimeFeature {
-    /// The features of Linux containers.
+    /// Returns the features of Linux containers.
     pub fn of_linux() -> BTreeSet<Self> {
         use RuntimeFeature::{
             HostNamespaces, HostPaths, HostPorts, Input, Privileges, Resolver, SecurityProfiles,
@@ -94,7 +94,7 @@ impl RuntimeFeature {
         ])
     }
 
-    /// All of them, for a runtime that only pretends to run.
+    /// Returns every feature, for fake runtimes.
     pub fn all() -> BTreeSet<Self> {
         Self::of_linux()
             .into_iter()
@@ -105,13 +105,13 @@ impl RuntimeFeature {
 
 /// A field that needs a feature.
 struct Rule {
-    /// Where it is, below `spec` or below the container; `[]` stands for every element of a list.
+    /// The field's path relative to `spec` or to the container. `[]` stands for every element of a
+    /// list.
     path: &'static str,
-    /// Whether a value of it asks for more than every runtime gives.
+    /// Returns whether a value asks for more than every runtime provides.
     asks: fn(&Value) -> bool,
-    /// What a runtime needs for it.
     needs: RuntimeFeature,
-    /// Why a node without it refuses.
+    /// The explanation that a node without the feature gives.
     why: &'static str,
 }
 
@@ -301,12 +301,11 @@ const fn rule(
     }
 }
 
-/// Why a container of a pod cannot be made by a runtime with these features: the message of
-/// `CreateContainerConfigError`.
+/// Checks that a runtime with these features can create a pod's container.
 ///
 /// # Errors
 ///
-/// The sentence names the first field that asks for something that the runtime does not have.
+/// Returns the message for `CreateContainerConfigError`, which names the first unsupported field.
 pub(crate) fn check(
     spec: &Value,
     list: &str,
@@ -347,7 +346,8 @@ fn refusal(
     Ok(())
 }
 
-/// The path of the first value at `path` that `asks`, with the indexes of lists filled in.
+/// Returns the path of the first value at `path` that satisfies `asks`, with list indexes filled
+/// in.
 fn find(value: &Value, path: &str, asks: fn(&Value) -> bool) -> Option<String> {
     let (first, rest) = path
         .split_once('.')
@@ -412,8 +412,8 @@ fn is_other_signal(value: &Value) -> bool {
     value.as_str().is_some_and(|signal| signal != "SIGTERM")
 }
 
-/// Whether a capability would grant a new right. Every container may listen on a low port, and a
-/// guest has no processes to trace.
+/// Returns whether a capability would grant a new privilege. Every container may already listen on
+/// a low port, and a guest has no processes to trace.
 fn is_capability(value: &Value) -> bool {
     value.as_str().is_some_and(|name| {
         !matches!(

@@ -1,4 +1,4 @@
-//! A pod as its worker reads it.
+//! A worker's view of its pod.
 
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::sync::{Arc, OnceLock};
@@ -13,32 +13,32 @@ use serde_json::Value;
 
 use crate::restart::RestartPolicy;
 
-/// `terminationGracePeriodSeconds` where a pod names none.
+/// The default for `terminationGracePeriodSeconds`.
 const DEFAULT_GRACE: Duration = Duration::from_secs(30);
 
 /// The priority of `system-cluster-critical`.
 const CRITICAL_PRIORITY: i64 = 2_000_000_000;
 
-/// The longest Linux hostname, and the longest DNS label.
+/// The maximum lengths of a Linux hostname and of a DNS label.
 const FQDN_MAX: usize = 64;
 const HOSTNAME_MAX: usize = 63;
 
 /// A container's role in its pod.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Role {
-    /// Runs to its end before the next one.
+    /// Runs to completion before the next container starts.
     Init,
-    /// An init container with `restartPolicy: Always`: runs beside the others from then on.
+    /// An init container with `restartPolicy: Always`, which keeps running alongside the others.
     Sidecar,
     /// One of `spec.containers`.
     Main,
-    /// One of `spec.ephemeralContainers`, which come while the others run: it runs once, and
+    /// One of `spec.ephemeralContainers`, which are added to a running pod. It runs once, and
     /// nothing waits for it.
     Ephemeral,
 }
 
 impl Role {
-    /// The course of a container in a pod with this policy.
+    /// Returns how a container with this role is expected to run in a pod with this policy.
     pub(crate) fn course(self, policy: RestartPolicy) -> Course {
         match self {
             Self::Init => Course::Prepares,
@@ -48,14 +48,14 @@ impl Role {
         }
     }
 
-    /// Whether it is one of `spec.initContainers`.
+    /// Returns whether the container is in `spec.initContainers`.
     pub(crate) const fn is_init(self) -> bool {
         matches!(self, Self::Init | Self::Sidecar)
     }
 }
 
-/// The fields to read of a pod. Managed fields are larger than all the rest, and no node reads
-/// owners or tolerations.
+/// The pod fields to decode. Managed fields are larger than everything else combined, and this view
+/// has no use for owners or tolerations.
 const READ: Fields = Fields::Except(&[
     (
         "metadata",
@@ -70,7 +70,7 @@ const READ: Fields = Fields::Except(&[
 /// The annotations, which [`Metadata`] lacks.
 const ANNOTATED: (&str, Fields) = ("metadata", Fields::Only(&[("annotations", Fields::All)]));
 pub(crate) const ANNOTATIONS: Fields = Fields::Only(&[ANNOTATED]);
-/// The fields to read of a pod whose spec has not changed.
+/// The fields to decode when a pod's spec has not changed.
 const OUTLINE: Fields = Fields::Only(&[
     ANNOTATED,
     ("status", Fields::Only(&[("conditions", CONDITION)])),
@@ -85,19 +85,19 @@ pub(crate) struct PodView {
     pub(crate) uid: Uid,
     pub(crate) revision: Revision,
     pub(crate) object: Arc<Object>,
-    /// The digest of the annotations, which outlasts the decoded form.
+    /// A digest of the annotations, which is kept when the decoded form is dropped.
     annotations: u64,
     value: OnceLock<Value>,
 }
 
-/// The JSON of a pod, as far as a node reads it.
+/// Decodes the parts of a pod that a node reads.
 pub(crate) fn value_of(pod: &Object) -> Value {
     let mut value = pod.fields(READ);
     value["metadata"]["resourceVersion"] = pod.revision().to_string().into();
     value
 }
 
-/// The object of a pod's JSON; `None` when it has no uid.
+/// Builds an object from a pod's JSON, or returns `None` if the pod has no UID.
 pub(crate) fn object_of(pod: Value) -> Option<Arc<Object>> {
     let metadata = Pod(&pod).metadata();
     if metadata.uid().is_empty() {
@@ -109,7 +109,7 @@ pub(crate) fn object_of(pod: Value) -> Option<Arc<Object>> {
 }
 
 impl PodView {
-    /// Reads a pod; `None` when it has no uid.
+    /// Decodes a pod, or returns `None` if it has no UID.
     pub(crate) fn new(object: Arc<Object>) -> Option<Self> {
         let key = object.key().clone();
         let uid = object.metadata().uid.clone()?;
@@ -126,9 +126,11 @@ impl PodView {
         })
     }
 
-    /// A later state of this pod, if only its status differs. The value is a pod with only the
-    /// types and states of its conditions.
+    /// Returns a view of a later revision of this pod if only its status differs, along with an
+    /// outline that holds the types and statuses of its conditions.
     pub(crate) fn with_status_of(&self, object: &Arc<Object>) -> Option<(Self, Value)> {
+        // An unchanged generation proves that the spec is unchanged, unless the pod has no
+        // generation at all.
         if object.revision() < self.revision
             || self.metadata().generation == 0
             || object.metadata() != self.metadata()
@@ -180,7 +182,7 @@ impl PodView {
         self.value.take();
     }
 
-    /// Whether another state of this pod has the same resources.
+    /// Returns whether another revision of this pod has the same resources.
     pub(crate) fn is_sized_as(&self, other: &Value) -> bool {
         let own = self.spec();
         let other = Pod(other).spec();
@@ -191,7 +193,7 @@ impl PodView {
             && pairs.all(|(own, other)| own.resources() == other.resources())
     }
 
-    /// This pod with the resources of another state of it.
+    /// Returns a copy of this pod with the resources of another revision.
     pub(crate) fn sized_as(&self, other: &Value) -> Option<Self> {
         let mut value = Value::clone(self.value());
         let own = &mut value["spec"];
@@ -219,13 +221,13 @@ impl PodView {
         &self.key.name
     }
 
-    /// `name_namespace(uid)`, as back-off messages name a pod.
+    /// Returns `name_namespace(uid)`, which is how backoff messages name a pod.
     pub(crate) fn full_name(&self) -> String {
         format!("{}_{}({})", self.name(), self.namespace(), self.uid)
     }
 
-    /// Whether the parts that programs see equal those of an earlier state: labels, annotations and
-    /// container resources.
+    /// Returns whether the parts that containers can see are the same as in an earlier revision:
+    /// labels, annotations and container resources.
     pub(crate) fn is_told_as(&self, before: &Self) -> bool {
         let now = self.metadata();
         let then = before.metadata();
@@ -234,7 +236,7 @@ impl PodView {
             && self.annotations() == before.annotations()
     }
 
-    /// The metadata that the pod's programs may read on this node.
+    /// Returns the metadata that the pod's containers may read on this node.
     pub(crate) fn told_metadata(&self, node: &str) -> PodMetadata {
         let annotations = self
             .annotations()
@@ -252,11 +254,11 @@ impl PodView {
         non_empty(self.spec().service_account_name()).unwrap_or("default")
     }
 
-    /// The name that the pod's containers see as their host's.
+    /// Returns the hostname that the pod's containers see.
     ///
     /// # Errors
     ///
-    /// With `setHostnameAsFQDN`, when the whole name is longer than Linux lets a hostname be.
+    /// Fails if `setHostnameAsFQDN` is set and the FQDN is longer than Linux allows for a hostname.
     pub(crate) fn hostname(&self, cluster_domain: &str) -> Result<String, String> {
         let full = self
             .full_hostname(cluster_domain)
@@ -274,8 +276,8 @@ impl PodView {
         Ok(full)
     }
 
-    /// The names of its own address in its hosts file: the first is the one that `hostname -f`
-    /// shows.
+    /// Returns the names for the pod's own address in its hosts file. `hostname -f` shows the first
+    /// one.
     pub(crate) fn host_names(&self, cluster_domain: &str) -> Vec<String> {
         self.full_hostname(cluster_domain)
             .into_iter()
@@ -296,10 +298,11 @@ impl PodView {
             .char_indices()
             .nth(HOSTNAME_MAX)
             .map_or(name, |(end, _)| &name[..end]);
+        // Truncation may leave a trailing `-` or `.`, which is invalid in a hostname.
         short.trim_end_matches(['-', '.'])
     }
 
-    /// The hostname below the pod's subdomain, where it has one.
+    /// Returns the fully qualified hostname, if the pod has a subdomain.
     fn full_hostname(&self, cluster_domain: &str) -> Option<String> {
         let subdomain = non_empty(self.spec().subdomain())?;
         let full = || {
@@ -312,7 +315,8 @@ impl PodView {
         self.hostname_override().is_none().then(full)
     }
 
-    /// The runtime that the pod asks for: the class by name, and the handler of crun's annotations.
+    /// Returns the runtime that the pod requests: its RuntimeClass name, and the handler from
+    /// crun's annotations.
     pub(crate) fn runtime(&self) -> (Option<&str>, Option<&str>) {
         let class = self.spec().runtime_class_name().and_then(non_empty);
         let annotations = self.annotations();
@@ -327,33 +331,34 @@ impl PodView {
         RestartPolicy::parse(non_empty(self.spec().restart_policy()))
     }
 
-    /// The grace of the spec.
+    /// Returns the grace period from the spec.
     pub(crate) fn grace(&self) -> Duration {
         self.spec()
             .termination_grace_period_seconds()
             .map_or(DEFAULT_GRACE, seconds)
     }
 
-    /// The grace period of a deletion: the deletion's own, or else the spec's.
+    /// Returns the deletion's grace period, falling back to the spec's.
     pub(crate) fn deletion_grace(&self) -> Duration {
         self.metadata()
             .deletion_grace_period_seconds
             .map_or_else(|| self.grace(), seconds)
     }
 
-    /// Whether a node under pressure admits the pod, and never evicts it.
+    /// Returns whether the pod is critical. A node under pressure still admits such a pod and never
+    /// evicts it.
     pub(crate) fn is_critical(&self) -> bool {
         self.spec()
             .priority()
             .is_some_and(|priority| priority >= CRITICAL_PRIORITY)
     }
 
-    /// Whether the API server has it as ended.
+    /// Returns whether the pod's phase in the API is terminal.
     pub(crate) fn is_terminal(&self) -> bool {
         Pod(self.value()).is_terminal()
     }
 
-    /// Its containers with their roles, init containers first, ephemeral ones last.
+    /// Returns the containers with their roles, init containers first and ephemeral ones last.
     pub(crate) fn containers(&self) -> impl Iterator<Item = (Role, Container<'_>)> {
         let role = |init: Container<'_>| {
             if init.is_sidecar() {
@@ -377,7 +382,8 @@ impl PodView {
         init.chain(mains).chain(ephemeral)
     }
 
-    /// `status.qosClass`: the API server's value, else worked out from the containers' resources.
+    /// Returns `status.qosClass`, or computes it from the containers' resources if the API server
+    /// has not set it.
     pub(crate) fn qos_class(&self) -> &str {
         if let Some(class) = non_empty(self.status().qos_class()) {
             return class;
@@ -408,7 +414,7 @@ pub(crate) fn digest(value: &Value) -> u64 {
     hasher.finish()
 }
 
-/// The text of a field that is set.
+/// Treats an empty string as an unset field.
 pub(crate) fn non_empty(text: &str) -> Option<&str> {
     (!text.is_empty()).then_some(text)
 }

@@ -1,7 +1,7 @@
 //! A pod's resolver configuration: `dnsPolicy`, then `dnsConfig` on top.
 //!
-//! Source of the rules: <https://kubernetes.io/docs/concepts/services-networking/dns-pod-service/>;
-//! of the bounds: the kubelet's validation.
+//! The rules come from <https://kubernetes.io/docs/concepts/services-networking/dns-pod-service/>,
+//! and the limits from the kubelet's validation.
 
 use std::net::IpAddr;
 
@@ -11,17 +11,19 @@ use coracle_runtime::{HostAlias, Resolver};
 use crate::NodeConfig;
 use crate::spec::pod_spec::PodView;
 
-/// The limit of libc's resolver; more are left out, as the kubelet does.
+/// The limit of libc's resolver. Like the kubelet, the node drops any further nameservers.
 const NAMESERVERS_MAX: usize = 3;
 const SEARCHES_MAX: usize = 32;
 
-/// The resolver of a pod.
+/// Builds a pod's resolver configuration.
 pub(crate) fn of(pod: &PodView, config: &NodeConfig) -> Resolver {
     let spec = pod.spec();
     let on_host = spec.host_network();
     let mut resolver = match spec.dns_policy() {
         "None" => Resolver::default(),
         "ClusterFirstWithHostNet" => cluster(pod, config),
+        // On the host network, `ClusterFirst` falls back to the node's resolver, whose loopback
+        // addresses are reachable there.
         _ if on_host => config.resolver.clone(),
         "Default" => of_node(config),
         _ => cluster(pod, config),
@@ -50,11 +52,11 @@ pub(crate) fn of(pod: &PodView, config: &NodeConfig) -> Resolver {
     resolver
 }
 
-/// The node's resolver for a pod with a network of its own, which cannot reach the machine's
-/// loopback.
+/// Returns the node's resolver for a pod with its own network, which cannot reach the machine's
+/// loopback interface.
 ///
-/// systemd-resolved listens only there. The cluster's DNS then stands in, because it asks the
-/// machine's resolver.
+/// systemd-resolved listens only on loopback. The cluster DNS is used instead in that case, because
+/// it forwards to the machine's resolver.
 fn of_node(config: &NodeConfig) -> Resolver {
     let mut resolver = config.resolver.clone();
     resolver.nameservers.retain(|server| {
@@ -70,7 +72,7 @@ fn of_node(config: &NodeConfig) -> Resolver {
     resolver
 }
 
-/// The cluster's DNS; the node's own resolver where the node has none to offer.
+/// Returns the cluster DNS configuration, or the node's resolver if there is no cluster DNS.
 fn cluster(pod: &PodView, config: &NodeConfig) -> Resolver {
     if config.cluster_dns.is_empty() {
         return of_node(config);
@@ -89,7 +91,8 @@ fn cluster(pod: &PodView, config: &NodeConfig) -> Resolver {
     }
 }
 
-/// The pod's `hostAliases`; an invalid address is left out (the API server has refused it).
+/// Returns the pod's `hostAliases`. Invalid addresses, which the API server rejects anyway, are
+/// skipped.
 pub(crate) fn host_aliases(pod: &PodView) -> Vec<HostAlias> {
     let aliases = pod.spec().host_aliases();
     let alias = |alias: typed::HostAlias<'_>| {

@@ -1,15 +1,16 @@
-//! A container's rights, from its `securityContext` and then its pod's, and the checks that forbid
-//! it to run.
+//! A container's privileges, taken from its `securityContext` and then from its pod's, and the
+//! checks that can prevent it from running.
 //!
-//! Source of the sentences: the kubelet's `verifyRunAsNonRoot`; of the scores: its `qos` policy.
+//! The messages come from the kubelet's `verifyRunAsNonRoot`, and the OOM scores from its `qos`
+//! policy.
 
 use coracle_api::typed::{self, Container, SELinuxOptions};
 use coracle_runtime::{Profile, Security};
 
 use crate::spec::pod_spec::PodView;
 
-/// The `runAsUser` of all containers, if they have the same. Ephemeral containers do not count, as
-/// under a kubelet.
+/// Returns the `runAsUser` if all containers have the same one. As in the kubelet, ephemeral
+/// containers do not count.
 pub(crate) fn only_user(pod: &PodView) -> Option<u32> {
     let spec = pod.spec();
     let containers = spec.init_containers().chain(spec.containers());
@@ -24,11 +25,13 @@ pub(crate) fn only_user(pod: &PodView) -> Option<u32> {
         .filter(|_| users.all(|user| user == Some(first)))
 }
 
-/// The rights of a container of a pod; `image_user` is its image's user (empty: root).
+/// Computes a container's security settings. `image_user` is the image's user, where empty means
+/// root.
 ///
 /// # Errors
 ///
-/// The message of `CreateContainerConfigError`, when it would run as root and must not.
+/// Returns the message for `CreateContainerConfigError` if the container would run as root but must
+/// not.
 pub(crate) fn of(
     pod: &PodView,
     container: Container<'_>,
@@ -129,12 +132,14 @@ fn labels(options: SELinuxOptions<'_>) -> Vec<String> {
         .collect()
 }
 
-/// `oom_score_adj` of a container: a container without requests is killed first, and a guaranteed
-/// one last.
+/// Returns a container's `oom_score_adj`. `BestEffort` containers are killed first, and
+/// `Guaranteed` ones last.
 pub(crate) fn oom_score_adjust(pod: &PodView, memory_request: u64, node_memory: u64) -> i16 {
     match pod.qos_class() {
         "Guaranteed" => -997,
         "BestEffort" => 1000,
+        // A `Burstable` container scores between the other two classes. The more it requests, the
+        // later it is killed.
         _ => {
             let share = memory_request
                 .saturating_mul(1000)

@@ -12,7 +12,7 @@ use crate::NodeConfig;
 use crate::spec::pod_spec::{PodView, Role};
 use crate::spec::security;
 
-/// Two `resources` objects as the API has them, each null where it is absent.
+/// The `resources` of a container and of its pod, as in the API. Each is null if absent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Size {
     pub(crate) own: Value,
@@ -20,7 +20,7 @@ pub(crate) struct Size {
 }
 
 impl Size {
-    /// Copies the resources of a container and of its pod's spec, or those of the statuses of both.
+    /// Copies the resources of a container and its pod, from either their specs or their statuses.
     pub(crate) fn of(own: ResourceRequirements<'_>, pod: ResourceRequirements<'_>) -> Self {
         Self {
             own: own.json().clone(),
@@ -28,7 +28,8 @@ impl Size {
         }
     }
 
-    /// The request and the limit of one resource. A container without a limit has its pod's.
+    /// Returns the request and limit of one resource. A container without a limit inherits its
+    /// pod's.
     pub(crate) fn range(&self, resource: &str) -> (Option<u64>, Option<u64>) {
         let limit = limit(&self.own, resource).or_else(|| limit(&self.pod, resource));
         (
@@ -50,8 +51,8 @@ impl Size {
                 .map(|whole| whole / together as u64)
         };
         let memory_request = memory_request.or_else(|| share("memory")).unwrap_or(0);
-        // A lone container's own limits are those of its pod, which spares the runtime a second
-        // account.
+        // With a single container, the pod's limits are simply the container's, so the runtime does
+        // not need to track a shared total.
         let shared = |resource| limit(&self.pod, resource).filter(|_| together > 1);
         Limits {
             memory,
@@ -80,7 +81,7 @@ impl Size {
     }
 }
 
-/// A limit of zero is none, as in Kubernetes.
+/// Returns a resource's limit. As in Kubernetes, zero means no limit.
 fn limit(resources: &Value, resource: &str) -> Option<u64> {
     number(ResourceRequirements(resources).limits(), resource).filter(|limit| *limit > 0)
 }
@@ -89,7 +90,7 @@ fn number(list: ResourceList<'_>, resource: &str) -> Option<u64> {
     u64::try_from(count(resource, list.get(resource)?)).ok()
 }
 
-/// Thousandths for `cpu`, else whole units.
+/// Converts a quantity to millicores for `cpu`, and to whole units otherwise.
 pub(crate) fn count(resource: &str, amount: Quantity) -> i64 {
     if resource == "cpu" {
         amount.millis()

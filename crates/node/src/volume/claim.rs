@@ -1,5 +1,5 @@
-//! From a pod's volume over its claim to a path of the node. Runtimes see a `hostPath`, which may
-//! have a size.
+//! Resolves a pod's volume through its claim to a path on the node. Runtimes see a `hostPath` with
+//! an optional size limit.
 
 use std::path::PathBuf;
 
@@ -13,7 +13,8 @@ use crate::NodeConfig;
 use crate::objects::Objects;
 use crate::spec::pod_spec::{PodView, non_empty};
 
-/// The reason of a volume whose folder the node is about to make. It is worth no Event.
+/// The error for a volume whose directory the node is about to create. It is not reported as an
+/// Event.
 pub(crate) const FOLDER_PENDING: &str = "the node has not made the folder yet";
 
 fn key_of(pod: &PodView, volume: Volume<'_>) -> Option<ObjectKey> {
@@ -24,14 +25,14 @@ fn key_of(pod: &PodView, volume: Volume<'_>) -> Option<ObjectKey> {
     ))
 }
 
-/// The claims of a pod.
+/// Returns the keys of a pod's claims.
 pub(crate) fn keys(pod: &PodView) -> impl Iterator<Item = ObjectKey> {
     pod.spec()
         .volumes()
         .filter_map(|volume| key_of(pod, volume))
 }
 
-/// The names of the pod's volumes that force their mounts to be read-only.
+/// Returns the names of the volumes that force their mounts to be read-only.
 pub(crate) fn read_only(pod: &PodView) -> impl Iterator<Item = &str> {
     pod.spec()
         .volumes()
@@ -39,7 +40,7 @@ pub(crate) fn read_only(pod: &PodView) -> impl Iterator<Item = &str> {
         .map(Volume::name)
 }
 
-/// The folders of the pod's writable claims of the class `local`.
+/// Returns the directories of the pod's writable claims of the `local` class.
 pub(crate) fn local_folders(pod: &PodView, objects: &Objects) -> Vec<PathBuf> {
     let is_written = |name: &str| {
         let mut mounts = pod
@@ -62,7 +63,7 @@ pub(crate) fn local_folders(pod: &PodView, objects: &Objects) -> Vec<PathBuf> {
     bound.filter_map(folder).collect()
 }
 
-/// The source of a pod's volume. The error ends the sentence of a `FailedMount` Event.
+/// Resolves a claim-backed volume. The error completes the message of the `FailedMount` Event.
 pub(super) fn source(
     pod: &PodView,
     item: Volume<'_>,
@@ -92,7 +93,7 @@ pub(super) fn source(
         (Some(node), _) if node != config.name => {
             return Err(format!("the volume is on node {node:?}"));
         }
-        // A folder that is gone must not come back empty, so a mount never creates it.
+        // A lost directory must not come back empty, so a mount never creates it.
         (Some(_), _) => (
             volume
                 .metadata()
@@ -122,8 +123,8 @@ pub(super) fn source(
     if spec.volume_mode() == Some("Block") || !spec.mount_options().is_empty() {
         return Err("this node supports neither volumeMode: Block nor mountOptions".into());
     }
-    // A client may edit the annotation and choose any path, so only this volume's own folder is
-    // exempt.
+    // A client can edit the annotation to point anywhere, so only this volume's own directory is
+    // exempt from the protected paths.
     let own = config
         .volumes_dir
         .as_ref()
@@ -157,12 +158,14 @@ fn bound_volume(pod: &PodView, item: Volume<'_>, objects: &Objects) -> Result<Va
     let refusal = |why: &str| format!("persistentvolumeclaim {:?} {why}", key.name);
     let claim = objects.value(&key).ok_or_else(|| refusal("not found"))?;
     let mut owners = PersistentVolumeClaim(&claim).metadata().owner_references();
+    // The claim's name is predictable, so make sure that it is not someone else's.
     if item.ephemeral().exists() && !owners.any(|owner| owner.uid() == pod.uid.as_str()) {
         return Err(refusal("was not created for this pod's ephemeral volume"));
     }
     let volume = PersistentVolumeClaim(&claim)
         .volume_key()
         .and_then(|key| objects.value(&key));
+    // A claim can name any volume. It is only bound if the volume points back to it.
     volume
         .filter(|volume| PersistentVolume(volume).is_reserved_for(PersistentVolumeClaim(&claim)))
         .ok_or_else(|| refusal("is not bound"))

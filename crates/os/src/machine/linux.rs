@@ -1,5 +1,5 @@
-//! The facts of Linux, from `/proc`. Memory and process ids are the machine's, or less in a cgroup
-//! of version 1 or 2.
+//! Machine information on Linux, read from `/proc`. The figures for memory and process IDs respect
+//! the limits of cgroups v1 and v2.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -7,21 +7,21 @@ use std::path::{Path, PathBuf};
 use super::Names;
 use crate::Amount;
 
-/// The ticks a second of `/proc/stat`: `USER_HZ`, the same on every Linux.
+/// Ticks per second in `/proc/stat`. This is `USER_HZ`, which is the same on every Linux.
 const TICKS: u64 = 100;
 
 /// The files of a cgroup's memory controller.
 struct MemoryFiles {
-    /// The lowest one applies. Beyond `memory.high` the kernel all but stops a process that has no
-    /// swap.
+    /// The lowest limit applies. `memory.high` counts because, above it, the kernel throttles a
+    /// process without swap almost to a halt.
     limits: &'static [&'static str],
     usage: &'static str,
-    /// The lines of `memory.stat` with the file pages that the kernel can reclaim, descendants
-    /// included.
+    /// The `memory.stat` keys that count reclaimable file pages, including those of descendant
+    /// cgroups.
     reclaimable: [&'static str; 2],
 }
 
-/// Versions 1 and 2.
+/// The file names for cgroups v1 and v2.
 const MEMORY_FILES: [MemoryFiles; 2] = [
     MemoryFiles {
         limits: &["memory.limit_in_bytes"],
@@ -35,7 +35,7 @@ const MEMORY_FILES: [MemoryFiles; 2] = [
     },
 ];
 
-/// The machine's names.
+/// Reads the machine's names and IDs.
 pub fn names() -> Names {
     let read = |path: &str| {
         fs::read_to_string(path)
@@ -51,14 +51,14 @@ pub fn names() -> Names {
     }
 }
 
-/// The work of all processors since the boot, in nanoseconds.
+/// Returns the busy time of all CPUs since boot, in nanoseconds.
 pub fn cpu_nanos() -> Option<u64> {
     work_in(&fs::read_to_string("/proc/stat").ok()?)
 }
 
 fn work_in(stat: &str) -> Option<u64> {
-    // user, nice, system, idle, waiting, interrupts, soft interrupts (`proc_stat(5)`); all but the
-    // fourth and fifth are work.
+    // The fields are user, nice, system, idle, iowait, irq and softirq (`proc_stat(5)`). All but
+    // idle and iowait count as busy time.
     let counts = stat
         .lines()
         .next()?
@@ -75,13 +75,14 @@ fn work_in(stat: &str) -> Option<u64> {
     Some(ticks * (1_000_000_000 / TICKS))
 }
 
-/// The memory of this process in bytes. Reclaimable pages count as available.
+/// Returns the memory that this process may use, in bytes. Reclaimable pages count as available.
 pub fn memory() -> Option<Amount> {
     memory_below(Path::new("/"))
 }
 
 fn memory_below(root: &Path) -> Option<Amount> {
     let info = fs::read_to_string(root.join("proc/meminfo")).ok()?;
+    // `/proc/meminfo` reports KiB.
     let mut memory = Amount {
         capacity: field(&info, "MemTotal:")? << 10,
         available: field(&info, "MemAvailable:")? << 10,
@@ -94,6 +95,7 @@ fn memory_below(root: &Path) -> Option<Amount> {
                 .iter()
                 .filter_map(|name| number(&cgroup.join(name)))
                 .min();
+            // A limit at or above the machine's memory restricts nothing.
             let Some(limit) = limit.filter(|limit| *limit < machine) else {
                 continue;
             };
@@ -113,12 +115,13 @@ fn memory_below(root: &Path) -> Option<Amount> {
     Some(memory)
 }
 
-/// The anonymous memory of this process that is resident, in bytes.
+/// Returns this process's resident anonymous memory, in bytes.
 pub fn resident() -> Option<u64> {
     Some(field(&fs::read_to_string("/proc/self/status").ok()?, "RssAnon:")? << 10)
 }
 
-/// The ids of processes and threads, by the limit with the least room: the kernel's or a cgroup's.
+/// Returns the supply of process and thread IDs under whichever kernel or cgroup limit leaves the
+/// fewest available.
 pub fn process_ids() -> Option<Amount> {
     process_ids_below(Path::new("/"))
 }
@@ -151,8 +154,8 @@ fn process_ids_below(root: &Path) -> Option<Amount> {
         .min_by_key(|ids| ids.available)
 }
 
-/// The folders of the process's cgroup and of its visible ancestors, in each hierarchy that may
-/// have the controller.
+/// Returns the directories of this process's cgroup and its visible ancestors, in every hierarchy
+/// that may have the controller.
 ///
 /// The formats are those of `cgroups(7)` and `proc_pid_mountinfo(5)`.
 fn cgroups(root: &Path, controller: &str) -> Vec<PathBuf> {
@@ -168,6 +171,7 @@ fn cgroups(root: &Path, controller: &str) -> Vec<PathBuf> {
             ["cgroup", _, options] if has_controller(options) => false,
             _ => return None,
         };
+        // The cgroup v2 hierarchy is the entry with an empty list of controllers.
         let own = memberships.lines().find_map(|line| {
             let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
             (if is_unified {
@@ -192,7 +196,7 @@ fn cgroups(root: &Path, controller: &str) -> Vec<PathBuf> {
     mounts.lines().filter_map(of_mount).flatten().collect()
 }
 
-/// The number in a file. `None` for a missing file, and for `max`.
+/// Reads a number from a file. Returns `None` if the file is missing or contains `max`.
 fn number(path: &Path) -> Option<u64> {
     fs::read_to_string(path).ok()?.trim().parse().ok()
 }
@@ -217,7 +221,8 @@ mod tests {
     const VERSION_2: &str =
         "35 24 0:30 / /sys/fs/cgroup rw shared:9 - cgroup2 cgroup2 rw,nsdelegate";
 
-    /// A machine of 1,024,000 bytes, of which 819,200 are available, with these further files.
+    /// Creates a fake machine with these extra files and 1,024,000 bytes of memory, of which
+    /// 819,200 are available.
     fn machine(files: &[(&str, &str)]) -> tempfile::TempDir {
         let root = tempfile::tempdir().unwrap();
         let info = (

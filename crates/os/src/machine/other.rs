@@ -1,4 +1,5 @@
-//! The facts of macOS and Windows, from the crate sysinfo where it has a cheap and exact answer.
+//! Machine information on macOS and Windows. It comes from `sysinfo` wherever that crate is cheap
+//! and exact.
 
 use std::sync::{LazyLock, Mutex, MutexGuard};
 
@@ -23,7 +24,7 @@ fn system() -> Option<MutexGuard<'static, System>> {
     SYSTEM.as_ref()?.lock().ok()
 }
 
-/// The machine's names.
+/// Reads the machine's names and IDs.
 pub fn names() -> Names {
     Names {
         // macOS appends the domain of the current network.
@@ -51,7 +52,7 @@ pub fn memory() -> Option<Amount> {
     })
 }
 
-/// Only Linux reports a limit of process ids.
+/// Returns `None`, because only Linux reports a limit on process IDs.
 pub fn process_ids() -> Option<Amount> {
     None
 }
@@ -75,7 +76,7 @@ pub fn resident() -> Option<u64> {
 pub fn resident() -> Option<u64> {
     let mut counters = ProcessStatus::PROCESS_MEMORY_COUNTERS::default();
     let size = size_of_val(&counters) as u32;
-    // SAFETY: the place for the answer has the given size.
+    // SAFETY: `counters` is valid for writes of `size` bytes.
     checked(unsafe {
         ProcessStatus::K32GetProcessMemoryInfo(
             Threading::GetCurrentProcess(),
@@ -87,7 +88,7 @@ pub fn resident() -> Option<u64> {
     Some(counters.WorkingSetSize as u64)
 }
 
-/// The work of all processors since the first call, in nanoseconds.
+/// Returns the busy time of all CPUs since the first call, in nanoseconds.
 #[cfg(unix)]
 pub fn cpu_nanos() -> Option<u64> {
     use std::time::Instant;
@@ -106,12 +107,12 @@ pub fn cpu_nanos() -> Option<u64> {
     Some(sum)
 }
 
-/// The work of all processors since the boot, in nanoseconds.
+/// Returns the busy time of all CPUs since boot, in nanoseconds.
 #[cfg(windows)]
 #[expect(unsafe_code, reason = "sysinfo reports only percentages")]
 pub fn cpu_nanos() -> Option<u64> {
     let [mut idle, mut kernel, mut user] = [FILETIME::default(); 3];
-    // SAFETY: each answer has a valid place.
+    // SAFETY: all three output pointers are valid.
     checked(unsafe { Threading::GetSystemTimes(&raw mut idle, &raw mut kernel, &raw mut user) })
         .ok()?;
     // The kernel's time includes the idle time.

@@ -1,5 +1,5 @@
-//! An access control list for this user and the system, which inherits nothing from the folder
-//! above.
+//! An access control list that admits only the current user and the system, and inherits nothing
+//! from the parent directory.
 
 #![expect(
     unsafe_code,
@@ -29,15 +29,15 @@ use windows_sys::Win32::System::Threading::{GetCurrentProcess, OpenProcessToken}
 
 use crate::win32::{checked, wide};
 
-/// The flags by which the files and folders in a folder inherit its entries.
+/// The flags that make a directory's files and subdirectories inherit its access control entries.
 const INHERITED: &str = "OICI";
 
 pub(super) fn create_new(path: &Path) -> io::Result<File> {
     let name = long_name(path)?;
     let shared = FILE_SHARE_READ | FILE_SHARE_WRITE | FILE_SHARE_DELETE;
     with_attributes("", |attributes| {
-        // SAFETY: the name ends with a zero, the attributes outlive the call, and a valid handle
-        // has no other owner.
+        // SAFETY: `name` is NUL-terminated, `attributes` outlives the call, and a valid handle has
+        // no other owner.
         unsafe {
             match CreateFileW(
                 name.as_ptr(),
@@ -57,7 +57,7 @@ pub(super) fn create_new(path: &Path) -> io::Result<File> {
 
 pub(super) fn create_dir(path: &Path) -> io::Result<()> {
     let name = long_name(path)?;
-    // SAFETY: the name ends with a zero, and the attributes outlive the call.
+    // SAFETY: `name` is NUL-terminated, and `attributes` outlives the call.
     with_attributes(INHERITED, |attributes| {
         checked(unsafe { CreateDirectoryW(name.as_ptr(), attributes) })
     })
@@ -66,7 +66,7 @@ pub(super) fn create_dir(path: &Path) -> io::Result<()> {
 pub(super) fn restrict_dir(path: &Path) -> io::Result<()> {
     let name = wide(path.canonicalize()?);
     with_attributes(INHERITED, |attributes| {
-        // SAFETY: the name ends with a zero, and the descriptor outlives the call.
+        // SAFETY: `name` is NUL-terminated, and the descriptor outlives the call.
         checked(unsafe {
             SetFileSecurityW(
                 name.as_ptr(),
@@ -77,7 +77,7 @@ pub(super) fn restrict_dir(path: &Path) -> io::Result<()> {
     })
 }
 
-/// The path of a new file, in the form that may exceed 260 characters.
+/// Converts the path of a new file to the extended form, which may exceed 260 characters.
 fn long_name(path: &Path) -> io::Result<Vec<u16>> {
     let path = std::path::absolute(path)?;
     let (folder, name) = path
@@ -85,6 +85,7 @@ fn long_name(path: &Path) -> io::Result<Vec<u16>> {
         .zip(path.file_name())
         .ok_or(io::ErrorKind::NotFound)?;
     crate::names::check(name)?;
+    // The file does not exist yet, so only its parent can be canonicalized.
     Ok(wide(folder.canonicalize()?.join(name)))
 }
 
@@ -92,12 +93,14 @@ fn with_attributes<T>(
     flags: &str,
     call: impl FnOnce(&SECURITY_ATTRIBUTES) -> io::Result<T>,
 ) -> io::Result<T> {
+    // In SDDL, `D:P` blocks inherited entries, and each `A` entry grants full access (`FA`), first
+    // to the user and then to the system (`SY`).
     let text = wide(format!(
         "D:P(A;{flags};FA;;;{})(A;{flags};FA;;;SY)",
         user()?
     ));
     let mut descriptor = Allocated(null_mut());
-    // SAFETY: the text ends with a zero, one place takes the answer, and the other is optional.
+    // SAFETY: `text` is NUL-terminated, one output pointer is valid, and the other may be null.
     checked(unsafe {
         ConvertStringSecurityDescriptorToSecurityDescriptorW(
             text.as_ptr(),
@@ -113,10 +116,10 @@ fn with_attributes<T>(
     })
 }
 
-/// The security identifier of this process's user, as text.
+/// Returns the security identifier (SID) of this process's user as a string.
 fn user() -> io::Result<String> {
     let mut token = null_mut();
-    // SAFETY: the place takes a new handle, which has no other owner.
+    // SAFETY: `token` receives a new handle, which has no other owner.
     let token = unsafe {
         checked(OpenProcessToken(
             GetCurrentProcess(),
@@ -125,14 +128,14 @@ fn user() -> io::Result<String> {
         ))?;
         OwnedHandle::from_raw_handle(token)
     };
-    // The identifier follows the structure, and has at most 68 bytes.
+    // The SID is stored after the `TOKEN_USER` structure, and takes at most 68 bytes.
     let mut buffer = [0_u64; 16];
     let mut length = 0;
     let mut text = Allocated(null_mut());
     let size = size_of_val(&buffer) as u32;
     let answer = buffer.as_mut_ptr();
-    // SAFETY: the buffer is aligned for the structure, and the first call fills it. The second
-    // returns a text that ends with a zero.
+    // SAFETY: the buffer is aligned for `TOKEN_USER`, and the first call fills it. The second call
+    // returns a NUL-terminated string.
     let letters: Vec<u16> = unsafe {
         checked(GetTokenInformation(
             token.as_raw_handle(),
@@ -153,7 +156,7 @@ fn user() -> io::Result<String> {
     Ok(String::from_utf16_lossy(&letters))
 }
 
-/// Memory that Windows allocated for an answer, or null.
+/// Memory that Windows allocated for a result, or null.
 struct Allocated(*mut c_void);
 
 impl Drop for Allocated {

@@ -1,7 +1,7 @@
-//! Why a handshake failed. Where the cause is a limit of the TLS library, the text names the limit
-//! and the fix.
+//! TLS handshake errors. When the cause is a limitation of the TLS library, the message explains it
+//! and suggests a fix.
 //!
-//! The other texts are Go's, because users search for those.
+//! The other messages match Go's, because users search for those.
 
 use std::io;
 
@@ -60,7 +60,7 @@ pub enum HandshakeError {
     /// The server speaks only TLS 1.1 or older.
     #[error("tls: the server speaks neither TLS 1.2 nor 1.3; enable one of them there")]
     OldProtocol,
-    /// The server speaks no TLS.
+    /// The server does not speak TLS.
     #[error("tls: first record does not look like a TLS handshake")]
     NotTls,
     /// The host is neither a DNS name nor an IP address.
@@ -72,7 +72,7 @@ pub enum HandshakeError {
 }
 
 impl HandshakeError {
-    /// Whether the client refused the server's certificate.
+    /// Whether the client rejected the server's certificate.
     pub fn is_about_certificate(&self) -> bool {
         !matches!(
             self,

@@ -15,16 +15,15 @@ use super::provider;
 /// The sizes of the RSA keys that ring signs with.
 const RSA_BITS: [usize; 3] = [2048, 3072, 4096];
 
-/// A PEM text.
+/// PEM data, with a name for error messages.
 #[derive(Clone, Copy)]
 pub struct Pem<'a> {
-    /// What errors call it, such as `tls.crt`.
+    /// The name in error messages, such as `tls.crt`.
     pub name: &'static str,
-    /// The text.
     pub text: &'a [u8],
 }
 
-/// The text may be a private key.
+/// Omits the contents, which may be a private key.
 impl std::fmt::Debug for Pem<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Pem")
@@ -40,7 +39,7 @@ pub enum IdentityError {
     /// There is no PEM block of a certificate.
     #[error("{0} holds no certificate")]
     NoCertificate(&'static str),
-    /// A PEM block is malformed, or the first one is no X.509 certificate.
+    /// A PEM block is malformed, or the first one is not an X.509 certificate.
     #[error("{0} is damaged; check it with `openssl x509 -noout -text`")]
     DamagedCertificate(&'static str),
     /// There is no PEM block of a private key.
@@ -55,13 +54,13 @@ pub enum IdentityError {
          `openssl genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-256`, or use P-384, Ed25519, or RSA with 2048, 3072 or 4096 bits"
     )]
     Algorithm(&'static str, String),
-    /// ring refuses the key, although it has the certificate's algorithm.
+    /// ring rejects the key, although it supports the certificate's algorithm.
     #[error(
         "{0} is damaged, lacks its public part, or has an RSA exponent below 65537; \
          check it with `openssl pkey -check`, or issue the certificate for a new key"
     )]
     DamagedKey(&'static str),
-    /// The key is that of another certificate.
+    /// The key belongs to another certificate.
     #[error(
         "{0} does not belong to the first certificate in {1}; the CAs' certificates come after that one"
     )]
@@ -75,7 +74,8 @@ pub enum IdentityError {
 ///
 /// # Errors
 ///
-/// When a text is malformed, ring cannot sign with the key, or the key is not the certificate's.
+/// Fails if either input is malformed, ring cannot sign with the key, or the key does not match the
+/// certificate.
 pub fn certified_key(certificates: Pem<'_>, key: Pem<'_>) -> Result<CertifiedKey, IdentityError> {
     let damaged = || IdentityError::DamagedCertificate(certificates.name);
     let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(certificates.text).collect();
@@ -94,7 +94,7 @@ pub fn certified_key(certificates: Pem<'_>, key: Pem<'_>) -> Result<CertifiedKey
         pem::Error::NoItemsFound => IdentityError::NoKey(key.name),
         _ => IdentityError::DamagedKey(key.name),
     })?;
-    // ring does not say why it refuses a key, but the certificate names the algorithm.
+    // ring does not say why it rejects a key, but the certificate names the algorithm.
     let signer = provider()
         .key_provider
         .load_private_key(private_key)
@@ -116,10 +116,11 @@ pub(super) fn rsa_bits(key: &SubjectPublicKeyInfo<'_>) -> Option<usize> {
     let Ok(PublicKey::RSA(rsa)) = key.parsed() else {
         return None;
     };
+    // DER pads the modulus with a leading zero to keep it positive.
     Some(8 * rsa.modulus.iter().skip_while(|byte| **byte == 0).count())
 }
 
-/// The name of a key's algorithm, unless ring signs with it.
+/// Returns the name of a key's algorithm if ring cannot sign with it.
 fn missing_algorithm(key: &SubjectPublicKeyInfo<'_>) -> Option<String> {
     if let Some(bits) = rsa_bits(key) {
         return (!RSA_BITS.contains(&bits)).then(|| format!("RSA with {bits} bits"));

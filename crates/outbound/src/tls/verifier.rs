@@ -1,6 +1,5 @@
-//! Verifies servers. It accepts two things that Go accepts and webpki does not: a trusted
-//! certificate as the server's own, and, when verification is off, a certificate of X.509
-//! version 1.
+//! Verifies server certificates. Like Go but unlike webpki, it accepts a trusted CA certificate as
+//! the server's own. With verification off, it also accepts X.509 version 1.
 
 use std::sync::Arc;
 
@@ -52,8 +51,8 @@ impl Verifier {
                 Err(Error::InvalidCertificate(
                     CertificateError::UnknownIssuer | CertificateError::BadSignature,
                 )) => {}
-                // Another error, such as an expired certificate, comes from the right set and says
-                // more.
+                // Any other error, such as an expired certificate, comes from the right set and is
+                // more informative.
                 verified => return verified,
             }
         }
@@ -104,8 +103,8 @@ impl ServerCertVerifier for Verifier {
             return Ok(ServerCertVerified::assertion());
         };
         let parsed = ParsedCertificate::try_from(shown)?;
-        // `openssl req -x509` marks its self-signed certificate as a CA, and webpki refuses a CA as
-        // a server.
+        // `openssl req -x509` marks its self-signed certificate as a CA, and webpki rejects a CA as
+        // a server certificate.
         if sets
             .iter()
             .flat_map(|set| &set.certificates)
@@ -128,8 +127,8 @@ impl ServerCertVerifier for Verifier {
         let Some(key) = version_1_key(certificate) else {
             return verify_tls12_signature(message, certificate, signed, &self.algorithms);
         };
-        // rustls has this for a bare key only in TLS 1.3. In TLS 1.2 a scheme stands for one
-        // algorithm for each curve.
+        // rustls can verify with a raw key only in TLS 1.3. In TLS 1.2, a scheme maps to one
+        // algorithm per curve, so try them all.
         let key = webpki::RawPublicKeyEntity::try_from(&key)
             .map_err(|_| CertificateError::BadEncoding)?;
         let of_scheme = self

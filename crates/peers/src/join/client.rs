@@ -1,4 +1,4 @@
-//! The joining machine's side.
+//! The joining machine's side of the join protocol.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -28,12 +28,12 @@ use super::{Admission, Application, Grant};
 use crate::credentials::member_key;
 use crate::presence;
 
-/// How long the member that is asked may take.
+/// The timeouts for connecting to the admitting member and for its response.
 const CONNECT_WAIT: Duration = Duration::from_secs(7);
 const ANSWER_WAIT: Duration = Duration::from_mins(1);
-/// The longest answer: a list of a thousand members, and as many removed ones.
+/// The maximum response size. It is enough for a thousand members and as many removed ones.
 const ANSWER_BYTES_MAX: usize = 4 << 20;
-/// A name in the certificate of every API server, at any address.
+/// A name that every API server's certificate contains, whatever its address.
 const NAME: &str = "coracle";
 
 /// The options of a joining machine.
@@ -46,7 +46,7 @@ pub struct JoinOptions {
 }
 
 impl JoinOptions {
-    /// The address without the other parts of a URL.
+    /// Returns the address without a URL scheme or trailing slash.
     pub fn host_and_port(&self) -> &str {
         self.address
             .trim_start_matches("https://")
@@ -58,8 +58,8 @@ impl JoinOptions {
         JoinToken::parse(&self.token).ok_or_else(|| Error::new(ErrorKind::Join, what))
     }
 
-    /// Whether the token is for the cluster that a directory has a member of. A member needs no
-    /// token to find the others again.
+    /// Returns whether the token belongs to the cluster of the member in `directory`. An empty
+    /// token is accepted, because an existing member needs none to find the others again.
     pub fn is_for(&self, directory: &DataDirectory, member: &MemberFile) -> Result<bool, Error> {
         if self.token.is_empty() {
             return Ok(true);
@@ -76,7 +76,7 @@ impl JoinOptions {
     }
 }
 
-/// Joins: when it returns, the directory is that of a member.
+/// Joins a cluster. On success, `directory` is a member's data directory.
 pub async fn join(
     options: &JoinOptions,
     directory: &DataDirectory,
@@ -130,7 +130,7 @@ pub async fn join(
     member_file.worker = worker;
     member_file.write(directory)?;
     coracle_disk::prepare(directory, id, Life::New)?;
-    // With it the directory is a member's.
+    // Write the identity last, because it marks the directory as a member's.
     match grant {
         Grant::Full(identity) => Identity::restore(directory, &identity)?,
         Grant::Worker { pod_range, .. } => drop(Identity::kept_in(directory, pod_range)?),
@@ -138,8 +138,8 @@ pub async fn join(
     Ok(member_file)
 }
 
-/// The authority of the cluster, if it is the one that the token names. Nothing secret is sent to
-/// learn that.
+/// Fetches the cluster's CA certificate and checks it against the token's hash. The connection is
+/// not yet verified, so nothing secret is sent.
 async fn authority(address: &str, token: &JoinToken) -> Result<Authority, Error> {
     let unverified = coracle_outbound::TlsClient::unverified().config();
     let certificate = ask(address, unverified, GetCa, Vec::new()).await?;
@@ -153,7 +153,7 @@ async fn authority(address: &str, token: &JoinToken) -> Result<Authority, Error>
     Err(Error::new(ErrorKind::Join, message))
 }
 
-/// A request to a member, and its answer.
+/// Sends a request to a member and returns the response body.
 async fn ask<O: Operation<Parameters = ()>>(
     address: &str,
     tls: ClientConfig,

@@ -1,4 +1,4 @@
-//! Tests of the connections between members, without a brain.
+//! Tests of the connections between members, without a control loop.
 
 use coracle_credentials::tls::{Authority, new_key};
 use coracle_disk::DataDirectory;
@@ -9,7 +9,7 @@ use tokio_rustls::TlsAcceptor;
 use super::*;
 use crate::snapshot::Incoming;
 
-/// A member's network endpoint without a brain.
+/// A member's network endpoint, without a control loop.
 struct TestMember {
     _folder: tempfile::TempDir,
     network: Arc<Network>,
@@ -20,7 +20,7 @@ async fn member(id: u64, authority: &Authority) -> TestMember {
     member_at(id, authority, None).await
 }
 
-/// A member that tells its peers of another port than its own, as one behind NAT does.
+/// Starts a member that can advertise a different port than it listens on, as if behind NAT.
 async fn member_at(id: u64, authority: &Authority, told: Option<u16>) -> TestMember {
     let folder = tempfile::tempdir().unwrap();
     let directory = DataDirectory::open(folder.path(), None).unwrap();
@@ -52,7 +52,7 @@ async fn member_at(id: u64, authority: &Authority, told: Option<u16>) -> TestMem
 }
 
 impl TestMember {
-    /// This member in the list.
+    /// This member's record in the member list.
     fn record(&self, wants: Wants) -> MemberRecord {
         MemberRecord {
             id: self.network.me,
@@ -111,7 +111,7 @@ async fn a_member_that_is_removed_loses_its_open_connections() {
     assert_eq!(one.greets(&other).await, "welcome");
     let control = one.network.greet(MemberId(2)).await.unwrap();
     let mut bulk = one.network.connect(MemberId(2), BULK).await.unwrap();
-    // Each side of a connection gives up silent ones, too, but later.
+    // Both sides also close silent connections, but only later.
     let until_closed = |stream: Stream| async move {
         let mut stream = stream;
         let closed = timeout(

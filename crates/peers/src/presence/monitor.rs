@@ -1,8 +1,7 @@
 //! A member's addresses and the certificates for them. The member checks them regularly, because
 //! laptops move.
 //!
-//! An address that changes gets a new certificate of the API server, and is written into the list
-//! of members.
+//! When an address changes, the API server gets a new certificate and the member list is updated.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -41,8 +40,8 @@ pub struct Presence {
 }
 
 impl Presence {
-    /// A member that listens at an address. Its certificate has `further_names` besides its
-    /// addresses.
+    /// Creates the presence of a member that listens on `listening`. Its certificate covers
+    /// `further_names` in addition to its addresses.
     pub fn new(
         authority: Authority,
         network: Option<Arc<Network>>,
@@ -52,6 +51,7 @@ impl Presence {
         service_network: Ipv4Addr,
         further_names: &[SanType],
     ) -> Result<Self, Error> {
+        // By convention, the `kubernetes` Service has the first address of the Service range.
         let service = IpAddr::V4(Ipv4Addr::from(u32::from(service_network) + 1));
         let addresses = addresses(listening.ip());
         let certificate = ServerCertificate::new(
@@ -70,7 +70,8 @@ impl Presence {
         })
     }
 
-    /// Keeps certificates and the list of members as the machine is, until the member stops.
+    /// Keeps the certificate and the member list up to date with the machine's addresses until the
+    /// member stops.
     pub async fn keep(
         mut self,
         replica: Arc<Replica>,
@@ -107,7 +108,8 @@ impl Presence {
         }
     }
 
-    /// Stores the member list beside the log, so that a waiting start can name the missing members.
+    /// Stores the member list next to the log, so that a member that is waiting for a majority on
+    /// startup can name the missing members.
     fn remember(&mut self, view: &View) {
         let Some((directory, member_file)) = &mut self.member_file else {
             return;
@@ -119,6 +121,7 @@ impl Presence {
             .iter()
             .flat_map(|network| network.working_addresses());
         forwarded.extend(working.map(|(member, address)| (member.0, address)));
+        // Store only the working addresses that the member list does not already have.
         forwarded.retain(|id, address| {
             members
                 .iter()
@@ -148,6 +151,8 @@ impl Presence {
         }
         tracing::info!(?addresses, "this member is reached at other addresses now");
         record.addresses = addresses;
+        // A worker cannot propose, so it asks a full member. After a failure, the next check tries
+        // again.
         let written = match record.update(&view) {
             Some(_) if replica.is_worker => replica.call(Call::Addresses(record.addresses)).await,
             Some(transaction) => replica.propose(transaction).await.map(drop),

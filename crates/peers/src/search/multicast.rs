@@ -1,4 +1,4 @@
-//! The search for members on the local network, by multicast DNS.
+//! Searches for members on the local network using multicast DNS.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use super::{LOOK_EVERY, Network, until_missing};
 
 /// The service that members announce. The part before `_tcp` has at most 15 characters (RFC 6335).
 const SERVICE: &str = "_coracle._tcp.local.";
-/// How long multicast DNS rests after an error, such as a machine without a network.
+/// The delay before retrying multicast DNS after an error, such as having no network.
 const FAILED_WAIT: Duration = Duration::from_secs(10);
 
 /// Announces this member and listens for the others while one of them is missing.
@@ -41,8 +41,8 @@ pub(super) async fn search(network: &Network, cluster: &str, listening: SocketAd
     }
 }
 
-/// This member's announcement on the local network, and the answers of others. It ends with the
-/// value.
+/// This member's announcement on the local network, and the responses from others. Dropping it
+/// withdraws the announcement.
 struct Announcement {
     daemon: ServiceDaemon,
     answers: Receiver<ServiceEvent>,
@@ -65,10 +65,13 @@ impl Announcement {
         if auto {
             service = service.enable_addr_auto();
         }
-        // The name holds the member's id and its cluster, so no other machine has the name.
+        // The name contains the member's ID and cluster, so it is unique and needs no conflict
+        // probing.
         service.set_requires_probe(false);
         let daemon = ServiceDaemon::new()?;
         let answers = daemon.browse(SERVICE)?;
+        // Construct the value before the fallible calls below, so that `Drop` stops the daemon if
+        // they fail.
         let announcement = Self {
             daemon,
             answers,
@@ -94,7 +97,7 @@ impl Announcement {
 
 impl Drop for Announcement {
     fn drop(&mut self) {
-        // The daemon's thread says goodbye for this member, and ends.
+        // The daemon's thread sends the mDNS goodbye for this member, and exits.
         let _ = self.daemon.shutdown();
     }
 }
@@ -104,7 +107,7 @@ fn instance(member: MemberId, cluster: &str) -> String {
     format!("{}-{cluster}", member.0)
 }
 
-/// The member that an announcement names, if it is of this cluster.
+/// Returns the member that an announcement names, if it belongs to this cluster.
 fn member_of(name: &str, cluster: &str) -> Option<MemberId> {
     let (id, other) = name
         .strip_suffix(SERVICE)?

@@ -1,4 +1,4 @@
-//! When a member stands for election: time in ticks, and timeouts that are drawn from our own seed.
+//! Election timing: converts time to ticks, and draws timeouts from the member's own seed.
 
 use std::time::Duration;
 
@@ -7,8 +7,8 @@ use raft::StateRole;
 
 use super::Member;
 
-/// The shortest time in which a leader must hear a majority. A new lead costs a resync, and neither
-/// reads nor writes rely on this check.
+/// The minimum time that a leader gets to hear from a majority. It is generous because a leader
+/// change costs a resync, and neither reads nor writes rely on this check.
 pub(super) const QUORUM_WAIT: Duration = Duration::from_millis(600);
 
 impl Member {
@@ -18,7 +18,8 @@ impl Member {
         membership.is_decided_by(self.config.id) && membership.learners.is_empty()
     }
 
-    /// Whether this member is the only voter and does not lead yet. It waits only for its own disk.
+    /// Whether this member is the only voter and is ready to become the leader. It only has to wait
+    /// for its own disk.
     pub(super) fn is_due_to_lead(&self) -> bool {
         let log = &self.node.raft.raft_log;
         self.decides_alone()
@@ -31,8 +32,8 @@ impl Member {
         self.membership().is_decided_by(self.config.id)
     }
 
-    /// When the next tick with an effect is due; the earlier ticks then run together. It is within
-    /// the shortest election timeout, so other deadlines get checked too.
+    /// Returns when the next tick that has an effect is due. All earlier ticks then run together.
+    /// The result is within the shortest election timeout, so other deadlines are checked too.
     pub(super) fn next_due(&self) -> Instant {
         let raft = &self.node.raft;
         let elapsed = raft.election_elapsed;
@@ -50,8 +51,8 @@ impl Member {
             + self.config.tick() * u32::try_from(left.saturating_sub(1)).unwrap_or(u32::MAX)
     }
 
-    /// Runs the ticks since the last step before the input. If the input is from the current
-    /// leader, those ticks do not count as silence.
+    /// Runs the ticks since the last step, before the input is handled. If the input is from the
+    /// current leader, the elapsed time does not count toward the election timeout.
     pub(super) fn pass_time(&mut self, now: Now, input: &super::Input) {
         let of_leader =
             |from: &super::MemberId| from.0 == self.node.raft.leader_id && !self.is_leader();
@@ -77,17 +78,18 @@ impl Member {
         self.leave_hanging_disk(now);
         let late = now.mono.saturating_since(self.next_due());
         if self.is_leader() && late > self.config.heartbeat {
-            // The leader sent no heartbeat in that time, so it cannot expect answers.
+            // The leader was delayed and sent no heartbeats, so it cannot expect responses for that
+            // time.
             self.next_tick = self.next_tick + late;
         }
         while self.next_tick <= now.mono {
-            // The raft crate must not stand for election while the log is not durable up to its
-            // end.
+            // The raft crate must not start an election until the whole log is durable.
             let must_wait =
                 self.installing.is_some() || (self.decides_alone() && !self.is_leader());
             let stands = !must_wait && self.tick_node() && !self.is_leader();
             if stands {
-                // It stands for election, perhaps once more in the same role and term.
+                // The member started an election. A repeated attempt may keep the same role and
+                // term, so draw a new timeout here.
                 self.draw_election_timeout();
             }
             self.pin_election_timeout();
@@ -100,8 +102,8 @@ impl Member {
         }
     }
 
-    /// One tick of the raft crate, which would check the majority after each election timeout,
-    /// however short.
+    /// Ticks the raft crate once. That crate checks the quorum after every election timeout,
+    /// however short, so this suppresses the check until [`QUORUM_WAIT`] has passed.
     fn tick_node(&mut self) -> bool {
         let raft = &mut self.node.raft;
         if raft.state != StateRole::Leader {
@@ -118,14 +120,16 @@ impl Member {
         acted
     }
 
-    /// The leader's process has ended. Skips the rest of the election timeout, and campaigns within
-    /// a heartbeat. A random delay keeps the followers from campaigning together.
+    /// Handles the exit of the leader's process by skipping the rest of the election timeout and
+    /// campaigning within one heartbeat. A random delay keeps the followers from campaigning at
+    /// once.
     pub(super) fn gone(&mut self, member: super::MemberId) {
         let raft = &mut self.node.raft;
         if raft.leader_id != member.0 || member == self.config.id || !raft.promotable() {
             return;
         }
-        // The raft crate panics on a timeout beyond its range, so a longer silence does not count.
+        // The raft crate panics on a timeout outside its range, so set the elapsed time to exactly
+        // the minimum timeout, even if more has passed.
         raft.election_elapsed = raft.election_timeout();
         self.drawn = raft.election_elapsed
             + 1
@@ -138,9 +142,9 @@ impl Member {
         self.drawn = low + self.rng.below((high - low) as u64) as usize;
     }
 
-    /// The raft crate draws from the thread's generator; a run must replay from its seed, so its
-    /// draw is overwritten. The value may repeat by chance, so only a new role, term or leader
-    /// shows that the crate drew.
+    /// Overwrites the election timeout that the raft crate drew from the thread's generator, so
+    /// that a run can be replayed from its seed. The crate's value may repeat by chance, so only a
+    /// new role, term or leader shows that it drew again.
     pub(super) fn pin_election_timeout(&mut self) {
         let raft = &self.node.raft;
         let standing = (raft.term, raft.state, raft.leader_id);

@@ -1,5 +1,5 @@
-//! A disk that no longer answers: it fails nothing, it just never ends a write. Heartbeats need no
-//! disk, so a leader would keep a lead in which nothing is committed here any more.
+//! Detects a hung disk, whose writes neither fail nor complete. Heartbeats do not need the disk, so
+//! a leader with such a disk would otherwise stay in charge without persisting anything.
 
 use std::time::Duration;
 
@@ -8,13 +8,13 @@ use raft::eraftpb::MessageType;
 
 use super::{Member, MemberId, Output};
 
-/// How long a disk may take for one write before it counts as hanging. A disk that works takes
-/// milliseconds, and a slow one below a second.
+/// How long one write may take before the disk counts as hung. A healthy disk takes milliseconds,
+/// and a slow one less than a second.
 const DISK_WAIT: Duration = Duration::from_secs(3);
 
 impl Member {
-    /// The time at which the disk counts as hanging, unless a write completes first; `None` while
-    /// no write is pending.
+    /// Returns when the disk will count as hung unless a write completes first, or `None` if no
+    /// write is pending.
     pub fn hangs_from(&self) -> Option<Instant> {
         self.awaited.map(|(_, since)| since + DISK_WAIT)
     }
@@ -24,7 +24,7 @@ impl Member {
         self.hangs_from().is_some_and(|from| from <= now.mono)
     }
 
-    /// Notes since when the disk owes its next answer.
+    /// Records when the oldest pending write became the oldest.
     pub(super) fn watch_disk(&mut self, now: Now) {
         let first = self.persisting.front().map(|(id, _)| *id);
         if self.awaited.map(|(id, _)| id) != first {
@@ -32,8 +32,9 @@ impl Member {
         }
     }
 
-    /// A heartbeat's answer promises only the term, so it waits for no entries. Otherwise one slow
-    /// sync would depose the leader. A member whose disk hangs still falls silent.
+    /// Lets heartbeat responses go out without waiting for entries to be persisted, because they
+    /// only promise the term. Otherwise, one slow sync would depose the leader. A member whose disk
+    /// hangs still stops responding.
     pub(super) fn answer_heartbeats_early(&mut self, now: Now) {
         let term_is_owed = self
             .persisting
@@ -51,10 +52,12 @@ impl Member {
         }
     }
 
-    /// A leader whose disk hangs lets another voter lead, if the others can decide without it.
+    /// Transfers leadership if the leader's disk hangs and the other voters form a majority without
+    /// it.
     pub(super) fn leave_hanging_disk(&mut self, now: Now) {
         if now.mono.saturating_since(self.next_tick) > self.config.election.1 {
-            // The process was suspended, so the disk's answer may still be in the queue.
+            // The process was suspended, so the disk's confirmation may still be queued. Restart
+            // the wait.
             self.awaited = self.awaited.map(|(id, _)| (id, now.mono));
         } else if self.is_leader() && self.disk_hangs(now) && self.others_decide() {
             self.hand_over_lead();

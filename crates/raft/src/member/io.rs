@@ -9,15 +9,16 @@ use crate::{
     ChangeRefused, Membership, MembershipChange, Message, PersistId, ReadId, SnapshotMark, WalBatch,
 };
 
-/// Ticks in a heartbeat interval: fine enough that drawn election timeouts differ.
+/// The number of ticks per heartbeat interval. Ticks are short enough for randomized election
+/// timeouts to differ.
 pub(super) const TICKS_PER_HEARTBEAT: u32 = 10;
 
-/// The default number of entries kept behind a snapshot.
+/// The default number of entries to keep from before a snapshot.
 pub(super) const TAIL_ENTRIES: u64 = 1000;
-/// The most bytes of those entries. One entry may have megabytes.
+/// The size limit of those entries. A single entry may take megabytes.
 pub(super) const TAIL_BYTES_MAX: usize = 16 << 20;
 
-/// A member's id; never zero, never used again for another.
+/// A member's ID. It is never zero and never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct MemberId(pub u64);
 
@@ -25,29 +26,30 @@ pub struct MemberId(pub u64);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ProposalId(pub u64);
 
-/// How a member is set up.
+/// The configuration of a member.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// This member.
+    /// This member's ID.
     pub id: MemberId,
-    /// The voters of a new group, this member among them, and the same on all of them; none for a
-    /// member that joins a group. A member that had a log before does not look at them.
+    /// The voters of a new group, including this member. The list must be the same on all of them,
+    /// and empty for a member that joins an existing group. A member with a restored log ignores
+    /// it.
     pub voters: Vec<MemberId>,
     /// The interval of a leader's heartbeats.
     pub heartbeat: Duration,
-    /// How long a follower waits for a leader before it stands for election: a time between these
-    /// is drawn each time.
+    /// The range from which election timeouts are drawn. A follower that hears nothing from a
+    /// leader for that long starts an election.
     pub election: (Duration, Duration),
-    /// How many entries stay in the log behind a snapshot, for members that are a little late.
+    /// How many entries from before a snapshot stay in the log, for members that lag slightly.
     pub tail: u64,
-    /// Whether an idle group stops its heartbeats. All members must agree, and their links must
-    /// lose and reorder nothing unreported. The driver gives every member [`Input::LinksChanged`]
-    /// as soon as a member starts or stops, or a link fails or heals.
+    /// Whether an idle group stops its heartbeats. All members must use the same value, and their
+    /// links must report every lost or reordered message. The driver must give every member
+    /// [`Input::LinksChanged`] as soon as a member starts or stops, or a link fails or recovers.
     pub quiesce: bool,
 }
 
 impl Config {
-    /// A group of one, with the timings of a home network.
+    /// Configures a single-member group, with timings that suit a home network.
     pub fn single(id: MemberId) -> Self {
         Self {
             id,
@@ -59,7 +61,7 @@ impl Config {
         }
     }
 
-    /// A member that joins a group: it waits for the leader's first message.
+    /// Configures a member that joins an existing group and waits for the leader's first message.
     pub fn joining(id: MemberId) -> Self {
         Self {
             voters: Vec::new(),
@@ -91,49 +93,50 @@ impl Config {
     }
 }
 
-/// An input of a member.
+/// An input to [`super::Member::step`].
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum Input {
-    /// Nothing but that time has passed.
+    /// Time has passed.
     Tick,
-    /// A message of another member. One that stands for a snapshot is not taken this way.
+    /// A message from another member. Snapshot messages must use [`Input::Snapshot`] instead.
     Message(MemberId, Message),
-    /// The state that goes with this message of another member is here, complete and durable.
+    /// A snapshot message from another member, whose state has been fully received and is durable.
     Snapshot(MemberId, Message),
-    /// The state that [`Output::SendSnapshot`] asked to be moved is complete on the other member,
-    /// or did not get there.
+    /// Reports whether the transfer that [`Output::SendSnapshot`] requested has completed or
+    /// failed.
     SnapshotSent(MemberId, bool),
     /// Recent messages to a member may be lost.
     Unreachable(MemberId),
-    /// A member's process appears to have ended: its connection broke, and its port is closed. Its
-    /// followers skip the election timeout. A false report only costs an election.
+    /// A member's process appears to have exited, because its connection broke and its port is
+    /// closed. If it was the leader, its followers skip the election timeout. A false report only
+    /// costs an election.
     Gone(MemberId),
-    /// A member has started or stopped, or a link between any two has failed or healed: see
-    /// [`Config::quiesce`].
+    /// A member has started or stopped, or a link between any two members has failed or recovered.
+    /// See [`Config::quiesce`].
     LinksChanged,
     /// Everything up to this batch is durable.
     Persisted(PersistId),
-    /// Bytes to put into the log, if this member leads.
+    /// Appends data to the log, if this member is the leader.
     Propose(ProposalId, Bytes),
-    /// Changes the group, if this member leads.
+    /// Changes the group's membership, if this member is the leader.
     ChangeMembership(ProposalId, MembershipChange),
-    /// Transfers the leadership. It has no effect unless this member leads, and the target is a
-    /// voter that catches up within an election timeout.
+    /// Transfers leadership. This has no effect unless this member is the leader and the target is
+    /// a voter that catches up within an election timeout.
     TransferLead(MemberId),
-    /// This member is about to stop. If it leads, it transfers the leadership to the most
+    /// This member is about to stop. If it is the leader, it transfers leadership to the most
     /// up-to-date active voter.
     HandOver,
-    /// This member no longer trusts its lead, because it may have slept: if others can lead it
-    /// follows.
+    /// This member's leadership may be stale because it may have slept. It steps down if there are
+    /// other voters.
     GiveUpLead,
-    /// A read wants to see everything that was committed before it was asked for.
+    /// Requests a linearizable read, which sees everything that was committed before the request.
     ReadIndex(ReadId),
-    /// A snapshot of the state up to this entry is durable: the log before it may go.
+    /// A snapshot of the state up to this entry is durable, so the log before it can be compacted.
     SnapshotSaved {
-        /// The index of the last entry in it.
+        /// The index of the last entry in the snapshot.
         index: u64,
-        /// Its term.
+        /// The term of that entry.
         term: u64,
     },
 }
@@ -142,85 +145,76 @@ pub enum Input {
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum Output {
-    /// Make this durable, atomically, and tell [`Input::Persisted`].
+    /// Persist this batch atomically, then report [`Input::Persisted`].
     Persist(PersistId, WalBatch),
-    /// Send this, once everything up to `after` is durable.
+    /// Send this message once everything up to `after` is durable.
     Send {
-        /// The receiver.
         to: MemberId,
-        /// The message.
         message: Message,
-        /// The batch that must be durable first. A leader's replication waits for none.
+        /// The batch that must be durable first. A leader's replication messages do not wait.
         after: Option<PersistId>,
     },
-    /// A member lags beyond the log. Send it the last saved snapshot, and let it step `message`
-    /// with [`Input::Snapshot`]. Then give [`Input::SnapshotSent`] here, also after a failure.
+    /// A member needs entries that are no longer in the log. Send it the last saved snapshot, and
+    /// pass it `message` in [`Input::Snapshot`]. Then report [`Input::SnapshotSent`] here, even
+    /// after a failure.
     SendSnapshot {
-        /// The receiver.
         to: MemberId,
         /// The Raft message that describes the snapshot.
         message: Message,
-        /// The snapshot that is meant.
+        /// The position of the snapshot to send.
         mark: SnapshotMark,
     },
-    /// A member needs a snapshot, and the last one does not know it: save one soon, and tell
-    /// [`Input::SnapshotSaved`].
+    /// A member needs a snapshot, but the last one does not include it in its membership. Save a
+    /// new one soon, then report [`Input::SnapshotSaved`].
     SnapshotWanted,
-    /// The state is now the one that came with [`Input::Snapshot`]; the batch that follows makes
-    /// that durable.
+    /// Replace the state with the one that came with [`Input::Snapshot`]. The next batch makes this
+    /// durable.
     Install {
-        /// The snapshot's place.
+        /// The snapshot's position in the log.
         mark: SnapshotMark,
-        /// The group at the snapshot.
+        /// The membership as of the snapshot.
         membership: Membership,
     },
-    /// A proposal is in this member's log, not committed: its outcome is known when this index is
-    /// applied, with this term or another.
+    /// A proposal is in this member's log but not yet committed. Its outcome is known once this
+    /// index is applied, with either this term or another.
     Appended {
-        /// Which.
         proposal: ProposalId,
-        /// The entry's term.
         term: u64,
-        /// The entry's index.
         index: u64,
     },
-    /// Apply this committed entry; they come in the order of their indexes, those of
-    /// [`Output::Membership`] among them.
+    /// Apply this committed entry. Entries arrive in index order, interleaved with
+    /// [`Output::Membership`].
     Apply {
-        /// The entry's term.
         term: u64,
-        /// The entry's index.
         index: u64,
-        /// Which proposal of this member it is.
+        /// The proposal's ID, if this member proposed the entry.
         proposal: Option<ProposalId>,
-        /// The payload; empty for a leader's first entry.
+        /// The payload, which is empty for a leader's first entry.
         data: Bytes,
     },
-    /// A committed entry changed the group.
+    /// A committed entry changed the group's membership.
     Membership {
-        /// The entry's term.
         term: u64,
-        /// The entry's index.
         index: u64,
-        /// Which proposal of this member it is.
+        /// The proposal's ID, if this member proposed the entry.
         proposal: Option<ProposalId>,
-        /// The new group. A member that is in none of its lists was removed, or is not yet told
-        /// that it was added.
+        /// The new membership. A member that is in none of its lists has been removed, or has not
+        /// yet reached the entry that adds it.
         membership: Membership,
     },
-    /// A proposal was refused or overwritten, and will never take effect.
+    /// A proposal was rejected or overwritten, and will never take effect.
     Dropped(ProposalId),
     /// A snapshot has covered the proposal's index, so its outcome is unknown.
     Unknown(ProposalId),
-    /// A change of the group is not begun.
+    /// A membership change was rejected before it began.
     Refused(ProposalId, ChangeRefused),
-    /// Everything that the read must see is applied by the outputs before this one.
+    /// The read can proceed. The preceding outputs have applied everything that it must see.
     Readable(ReadId),
-    /// Too many reads wait, or this one has waited too long.
+    /// The read failed because too many reads are waiting or because it timed out.
     Unreadable(ReadId),
-    /// This member leads in this term.
+    /// This member has become the leader for this term.
     Leading(u64),
-    /// It no longer does.
+    /// This member is no longer the leader.
     Following,
     /// The leader, as far as this member knows. It is only a hint.
     Leader(Option<MemberId>),

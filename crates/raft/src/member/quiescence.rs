@@ -1,9 +1,9 @@
 //! Quiescence: an idle group stops its heartbeats and its timers, as CockroachDB's and TiKV's
 //! groups do.
 //!
-//! Heartbeats only detect failures, so a driver that reports every failure itself needs none
-//! ([`super::Config::quiesce`]). The leader marks its last heartbeat. From then on no ticks pass,
-//! as if each further heartbeat had arrived in time. Safety does not depend on this, because
+//! Heartbeats only detect failures, so they are unnecessary if the driver reports every failure
+//! itself ([`super::Config::quiesce`]). The leader marks its last heartbeat. After that, no ticks
+//! pass, as if every further heartbeat had arrived in time. Safety does not depend on this, because
 //! neither reads nor writes rely on time.
 
 use std::time::Duration;
@@ -15,10 +15,11 @@ use super::election::QUORUM_WAIT;
 use super::{Member, MemberId, Output, Standing};
 use crate::Message;
 
-/// Whether a member is quiescent, and from when it may be.
+/// Tracks whether a member is quiescent, and when its links last changed.
 #[derive(Debug)]
 pub(super) struct Quiescence {
-    /// The term, role and leader with which the member became quiescent; `None` while it is awake.
+    /// The term, role and leader at the time the member became quiescent, or `None` while it is
+    /// awake.
     standing: Option<Standing>,
     links_changed: Instant,
 }
@@ -39,31 +40,31 @@ impl Member {
         self.quiescence.standing.is_some()
     }
 
-    /// Two checks of the majority, after which a leader has noticed each lost link.
+    /// The duration of two quorum checks, after which a leader has noticed every lost link.
     fn settling(&self) -> Duration {
         QUORUM_WAIT.max(self.config.election.0) * 2
     }
 
-    /// Wakes the member. Its peers get the same input, so the leader need not tell them.
+    /// Wakes the member. Its peers get the same input, so the leader does not need to notify them.
     pub(super) fn links_changed(&mut self, now: Now) {
         self.quiescence = Quiescence::awake(now);
     }
 
-    /// Notes a message that Raft has stepped. The leader's last message decides whether a follower
-    /// is quiescent.
+    /// Records a message that Raft has processed. The leader's latest message determines whether a
+    /// follower is quiescent.
     pub(super) fn heard(&mut self, now: Now, from: MemberId, is_last_heartbeat: bool) {
         let raft = &self.node.raft;
         if raft.leader_id != from.0 || self.is_leader() {
             return;
         }
-        // An earlier heartbeat may have left the leader before the change.
+        // Shortly after a link change, a marked heartbeat may still date from before the change.
         let is_settled = now.mono >= self.quiescence.links_changed + self.settling();
         let quiesces = self.config.quiesce && is_last_heartbeat && is_settled;
         self.quiescence.standing = quiesces.then_some((raft.term, raft.state, raft.leader_id));
     }
 
-    /// Ends a step: the member wakes if it has work, and an idle leader marks the heartbeats among
-    /// its outputs.
+    /// Finishes a step. The member wakes if it has work, and an idle leader marks its outgoing
+    /// heartbeats as the last ones.
     pub(super) fn quiesce_or_wake(&mut self, now: Now) {
         match self.quiescence.standing {
             Some(before @ (term, raft::StateRole::Leader, _))
@@ -98,8 +99,8 @@ impl Member {
         self.quiescence.standing = Some(self.standing);
     }
 
-    /// Whether the leader has nothing to replicate or confirm. A silent peer stays silent until the
-    /// links change.
+    /// Whether the leader has nothing to replicate or confirm. Unresponsive peers do not count,
+    /// because they stay that way until the links change.
     fn is_idle(&self) -> bool {
         let raft = &self.node.raft;
         let last = raft.raft_log.last_index();
@@ -113,8 +114,8 @@ impl Member {
                 .all(|(_, peer)| peer.matched == last || !peer.recent_active)
     }
 
-    /// Sends a heartbeat to each peer that gets no other message. Otherwise a peer would never miss
-    /// a leader that has stepped down.
+    /// Sends a heartbeat to each peer that gets no other message. Otherwise, a quiescent peer would
+    /// never notice that the leader has stepped down.
     fn wake_followers(&mut self, term: u64) {
         let from = self.config.id;
         for to in self.membership().members() {

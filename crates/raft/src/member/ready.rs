@@ -14,7 +14,7 @@ use crate::{
 };
 
 impl Member {
-    /// Everything that the raft crate has ready, as outputs.
+    /// Turns everything that the raft crate has ready into outputs.
     pub(super) fn collect(&mut self) {
         while self.node.has_ready() {
             let mut ready = self.node.ready();
@@ -27,6 +27,8 @@ impl Member {
             for read in ready.take_read_states() {
                 self.reads.answer(&read.request_ctx, read.index);
             }
+            // The raft crate returns two sets of messages. These may be sent at once, while the
+            // "persisted" ones below must wait for the disk.
             let messages = ready.take_messages();
             self.send(messages, None);
             let committed = ready.take_committed_entries();
@@ -37,8 +39,8 @@ impl Member {
             let number = ready.number();
             self.node.advance_append_async(ready);
             if after.is_none() {
-                // Nothing is on its way: it is as durable as it will be. Kept until the next batch,
-                // the records of an idle leader's heartbeats would pile up.
+                // No batch is in flight, so this ready is already durable. Confirm it now, or the
+                // records of an idle leader's heartbeats would pile up until the next batch.
                 self.node.on_persist_ready(number);
             }
         }
@@ -62,6 +64,7 @@ impl Member {
         if let Some((_, index)) = self.installing.take_if(|(batch, _)| *batch <= id) {
             self.node.advance_apply_to(index);
         }
+        // The log is now durable, so the held-back votes may make this member the leader.
         if self.persisting.is_empty() {
             for Message(vote) in std::mem::take(&mut self.votes) {
                 let _ = self.node.step(vote);
@@ -69,7 +72,7 @@ impl Member {
         }
     }
 
-    /// Outputs the data to persist, and returns the batch that this ready's messages wait for.
+    /// Outputs the data to persist, and returns the batch that this ready's messages must wait for.
     fn persist(&mut self, ready: &raft::Ready) -> Option<PersistId> {
         let mut batch = WalBatch::default();
         let installed = ready.snapshot().get_metadata().index;
@@ -90,9 +93,10 @@ impl Member {
                 commit: state.commit,
             };
         }
-        // A commit index alone need not be durable, because the member learns it again. But every
-        // entry is written with the current commit index. The entry that ends a membership change
-        // implies that the change is committed. A member that forgot this would use the old group.
+        // A commit index alone does not need to be durable, because the member learns it again. But
+        // every entry is written with the current commit index. The entry that ends a membership
+        // change implies that the change is committed, and a member that forgot this would use the
+        // old membership.
         if ready.must_sync() && self.hard_state != self.written {
             if self.written.term != self.hard_state.term {
                 self.term_batch = Some(self.next_persist);
@@ -137,13 +141,14 @@ impl Member {
         self.node.mut_store().restart(pointer.clone());
         self.memberships = VecDeque::from([(mark.index, membership.clone())]);
         self.out.push(Output::Install { mark, membership });
+        // The snapshot does not show whether the proposals that it covers took effect.
         let behind = self.proposals.split_off(&(mark.index + 1, 0));
         let passed = std::mem::replace(&mut self.proposals, behind);
         self.out.extend(passed.into_values().map(Output::Unknown));
         pointer
     }
 
-    /// Hands over messages.
+    /// Turns the raft crate's messages into outputs.
     fn send(&mut self, messages: Vec<eraftpb::Message>, after: Option<PersistId>) {
         for message in messages {
             let to = MemberId(message.to);
@@ -188,13 +193,14 @@ impl Member {
         let begins = self.is_leader() && !self.node.raft.apply_to_current_term();
         self.node.advance_apply_to(last);
         if begins && self.node.raft.apply_to_current_term() {
-            // Before this the raft crate dropped reads.
+            // The raft crate drops reads until the leader applies an entry of its own term.
             self.reads.retry();
         }
     }
 
-    /// Which proposal of this member an entry is. Others that were proposed for its index are
-    /// dropped, and those of an earlier term behind it: terms never fall along a log.
+    /// Returns this member's proposal for a committed entry, if any. Other proposals up to that
+    /// index are dropped. So are later ones from an earlier term, because terms never decrease
+    /// along a log.
     fn take_proposal(&mut self, index: u64, term: u64) -> Option<super::ProposalId> {
         let own = self.proposals.remove(&(index, term));
         let passed = self
@@ -206,8 +212,7 @@ impl Member {
     }
 
     fn change(&mut self, index: u64, data: &[u8]) -> Membership {
-        // A committed entry that cannot be read would split the group: stop here rather than go on
-        // without it.
+        // Skipping an unreadable committed entry would split the group, so panic instead.
         let step = Step::decode(data).expect("a committed change of the group is readable");
         let raft = &mut self.node.raft;
         let stays = self
@@ -215,7 +220,7 @@ impl Member {
             .back()
             .is_some_and(|(_, now)| now.voters.contains(&self.config.id));
         if step.is_leave() && !stays && raft.state == StateRole::Leader {
-            // The raft crate does not bear a leader that is not in the group.
+            // The raft crate cannot handle a leader that is not in the group.
             let term = raft.term;
             raft.become_follower(term, 0);
         }

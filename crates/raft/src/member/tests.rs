@@ -11,8 +11,8 @@ mod guard;
 mod quiescence;
 mod time;
 
-/// A group in memory whose disks are instant and whose network delivers everything between members
-/// that are up.
+/// An in-memory group with instant disks and a network that delivers every message between running
+/// members.
 struct Group {
     now: Now,
     members: BTreeMap<MemberId, Member>,
@@ -26,7 +26,7 @@ struct Group {
     stuck: Option<MemberId>,
     owed: Option<PersistId>,
     /// Each member's applied entries by index: in its state, in its last snapshot, and in a
-    /// snapshot on its way.
+    /// snapshot in transit.
     applied: BTreeMap<MemberId, BTreeMap<u64, String>>,
     saved: BTreeMap<MemberId, BTreeMap<u64, String>>,
     coming: BTreeMap<MemberId, BTreeMap<u64, String>>,
@@ -86,7 +86,7 @@ impl Group {
         group
     }
 
-    /// A member that is in no group yet.
+    /// Adds a member that is not in any group yet.
     fn newcomer(&mut self, id: u64) -> MemberId {
         let id = MemberId(id);
         self.members.insert(
@@ -142,7 +142,7 @@ impl Group {
                     inbox.push_back((id, Input::Persisted(persist)));
                 }
             }
-            // The receiver is down by the time the disk answers.
+            // The receiver is down by the time the write completes.
             Output::Send { after: Some(_), .. } if self.stuck == Some(id) => {}
             Output::Send { to, message, .. } => {
                 if !self.cut.contains(&(id, to))
@@ -485,7 +485,7 @@ fn a_leader_without_a_majority_serves_no_read() {
     group.run_until(|group| group.readable == [ReadId(1)]);
 }
 
-/// The answer that `from` gives to a request of member 1 for its vote.
+/// Returns the response of `from` to a vote request from member 1.
 fn granted(from: MemberId, outputs: &[Output]) -> Option<Input> {
     let request = outputs.iter().find_map(|output| match output {
         Output::Send {
@@ -777,7 +777,7 @@ fn a_snapshot_that_did_not_arrive_is_sent_again() {
         group.propose(number, "x");
     }
     group.save(leader);
-    // The member appears, and is gone again before the snapshot is sent.
+    // The member comes up and goes down again before the snapshot is sent.
     group.down.clear();
     group.run_until(|group| group.snapshots_sent == 1);
     group.run_until(|group| group.applied(late) == group.applied(leader));
@@ -917,7 +917,8 @@ fn whoever_leads_ends_a_change_that_another_leader_began() {
     group.run_until(|group| group.leader().is_some());
     let old = group.leader().unwrap();
     let others: Vec<MemberId> = (1..=3).map(MemberId).filter(|id| *id != old).collect();
-    // The entry that begins the change reaches all members, and the leader is gone before it knows.
+    // The entry that begins the change reaches all members, but the leader fails before it learns
+    // this.
     group.stuck = Some(others[0]);
     group.down.push(others[1]);
     group.change(1, &[(others[1].0, Suffrage::Outside)]);

@@ -14,26 +14,26 @@ use crate::options::DockerOptions;
 use crate::volume::Mounted;
 use crate::{labels, sandbox_image};
 
-/// A container's log as Docker keeps it, until it is read: two files at most.
+/// The rotation settings of Docker's own container log, which buffers output until it is read.
 const LOG_FILE_SIZE: &str = "10m";
 const LOG_FILES: &str = "2";
-/// The kubelet's score of sandboxes: the pod's other containers go first.
+/// The kubelet's OOM score for sandboxes, so that the pod's other containers are killed first.
 const SANDBOX_OOM_SCORE: i64 = -998;
-/// The least share of the processor that Docker takes.
+/// The minimum CPU shares that Docker accepts.
 const CPU_SHARES_MIN: u64 = 2;
-/// The share of a whole core.
+/// The CPU shares for one core.
 const CPU_SHARES_A_CORE: u64 = 1024;
-/// The kernel's largest share.
+/// The maximum CPU shares that the kernel accepts.
 const CPU_SHARES_MAX: u64 = 1 << 18;
-/// The period of CPU quotas in microseconds, as kubelets and the kernel have it.
+/// The CPU quota period in microseconds, which is the default of the kubelet and the kernel.
 const CPU_PERIOD: i64 = 100_000;
-/// Docker's own least limit of memory.
+/// The minimum memory limit that Docker accepts.
 const MEMORY_MIN: u64 = 6 << 20;
-/// Where the node's seccomp profiles are, as kubelets have them.
+/// The directory of the node's seccomp profiles, the same as the kubelet's.
 const SECCOMP_PROFILES: &str = "/var/lib/kubelet/seccomp";
 
-/// A digest of a sandbox's settings. If it changes, the runtime must recreate the sandbox. Names
-/// and resolver are in files.
+/// Hashes a sandbox's settings. If the hash changes, the runtime must recreate the sandbox. Host
+/// names and the resolver are excluded, because they are stored in files.
 pub(crate) fn fingerprint(sandbox: &Sandbox) -> String {
     let Sandbox {
         hostname,
@@ -48,9 +48,9 @@ pub(crate) fn fingerprint(sandbox: &Sandbox) -> String {
     format!("{:x}", Sha256::digest(text))[..32].to_owned()
 }
 
-/// The container that holds a pod's namespaces. `protected`: the kernel ends it last when memory is
-/// short. It has a whole share of the processor: it only waits, and its start would be slow with
-/// less.
+/// Builds the request for the container that holds a pod's namespaces. If `protected` is set, the
+/// OOM killer picks it last. It keeps the default CPU shares, because it only sleeps and would
+/// start slowly with fewer.
 pub(crate) fn sandbox(
     options: &DockerOptions,
     sandbox: &Sandbox,
@@ -80,8 +80,9 @@ pub(crate) fn sandbox(
         }),
         ..EndpointSettings::default()
     };
-    // Its program is a few instructions of ours that wait. Building a seccomp filter takes a tenth
-    // of a pod's start. It helps only if the pod's containers can see and hijack the process.
+    // The sandbox runs a few instructions of ours that only sleep. Building a seccomp filter takes
+    // a tenth of a pod's startup, and only helps if the pod's containers can see and hijack the
+    // process.
     let mut security = vec!["no-new-privileges".to_owned()];
     if !spaces.shared_processes && !spaces.host_pid {
         security.push("seccomp=unconfined".into());
@@ -124,7 +125,8 @@ pub(crate) fn sandbox(
     }
 }
 
-/// The container that keeps a pod's volumes in memory, named as Docker has them.
+/// Builds the request for the container that keeps a pod's in-memory volumes mounted. `volumes`
+/// holds their names in Docker.
 pub(crate) fn keeper(
     options: &DockerOptions,
     sandbox: &Sandbox,
@@ -157,12 +159,12 @@ pub(crate) fn keeper(
     }
 }
 
-/// A container of a pod whose sandbox has this id; `image_user` is its image's user (empty: root),
-/// and `protected` as in [`sandbox`].
+/// Builds the request for one of a pod's containers. `image_user` is the image's user, where empty
+/// means root, and `protected` is as in [`sandbox`].
 ///
 /// # Errors
 ///
-/// When a profile that it names cannot be read.
+/// Fails if the container names a profile that cannot be read.
 pub(crate) fn container(
     options: &DockerOptions,
     sandbox: &Sandbox,
@@ -178,7 +180,7 @@ pub(crate) fn container(
     Ok(ContainerCreateBody {
         image: Some(spec.image.clone()),
         entrypoint: list(&spec.command),
-        // Docker drops the image's arguments where there is an entry point, as Kubernetes does.
+        // Like Kubernetes, Docker drops the image's arguments when an entry point is given.
         cmd: list(&spec.args),
         env: Some(
             spec.env
@@ -192,7 +194,7 @@ pub(crate) fn container(
         open_stdin: Some(spec.terminal.stdin),
         stdin_once: Some(spec.terminal.stdin_once),
         stop_signal: spec.stop_signal.clone(),
-        // Kubernetes probes; an image's own health check would only cost.
+        // Kubernetes has its own probes, so the image's health check would only waste resources.
         healthcheck: Some(bollard::models::HealthConfig {
             test: Some(vec!["NONE".into()]),
             ..bollard::models::HealthConfig::default()
@@ -250,8 +252,8 @@ fn host_config(
         readonly_rootfs: Some(security.read_only_root),
         security_opt: Some(security_options(security)?),
         log_config: Some(HostConfigLogConfig {
-            // `json-file` replaces a character that its cut at 16 KiB splits. A terminal's log has
-            // no frames, so it needs the line ends that `local` loses.
+            // `json-file` corrupts a character that straddles its 16 KiB split, so prefer `local`.
+            // A terminal's log has no frames, however, and needs the newlines that `local` loses.
             typ: Some(
                 if spec.terminal.tty {
                     "json-file"
@@ -276,16 +278,16 @@ fn host_config(
     Ok(config)
 }
 
-/// `resources` as settings of the container's cgroup.
+/// Translates `resources` into the container's cgroup settings.
 pub(crate) fn limit(config: &mut HostConfig, limits: &Limits) {
     if let Some(memory) = limits.memory.filter(|memory| *memory > 0) {
         let memory = i64::try_from(memory.max(MEMORY_MIN)).unwrap_or(i64::MAX);
         config.memory = Some(memory);
-        // An equal limit with swap means no swap.
+        // Docker's swap limit includes memory, so an equal value disables swap.
         config.memory_swap = Some(memory);
     }
-    // Not `NanoCpus`: the Engine refuses it above the machine's cores, and Kubernetes allows such a
-    // limit.
+    // Avoid `NanoCpus`. The Engine rejects it above the machine's core count, but Kubernetes allows
+    // such a limit.
     config.cpu_quota = limits.cpu_millis.map(|millis| cpu_quota(millis) as i64);
     config.cpu_period = config.cpu_quota.and(Some(CPU_PERIOD));
     let shares = (limits.cpu_weight.saturating_mul(CPU_SHARES_A_CORE) / 1000)
@@ -294,14 +296,14 @@ pub(crate) fn limit(config: &mut HostConfig, limits: &Limits) {
     config.pids_limit = limits.processes.map(i64::from);
 }
 
-/// The microseconds of each period for a CPU limit, within the range that the kernel takes.
+/// Converts a CPU limit to microseconds per period, clamped to the range that the kernel accepts.
 pub(crate) fn cpu_quota(millis: u64) -> u64 {
     millis
         .saturating_mul(CPU_PERIOD as u64 / 1000)
         .clamp(1_000, 1 << 40)
 }
 
-/// `user:group` as Docker takes it; `None`: as the image says.
+/// Formats `user:group` for Docker, or returns `None` to use the image's default.
 fn user(security: &Security, image_user: &str) -> Option<String> {
     let of_image = image_user
         .split(':')
@@ -363,8 +365,8 @@ fn mount(mounted: Mounted) -> Mount {
             read_only: Some(read_only),
             bind_options: Some(MountBindOptions {
                 propagation: match propagation {
-                    // The Engine's default is private. It refuses that word for a path above its
-                    // own folder, such as `/`.
+                    // The Engine's default is private, but it rejects that value when given
+                    // explicitly for a path that contains its own directory, such as `/`.
                     Propagation::None => None,
                     Propagation::HostToContainer => Some(MountBindOptionsPropagationEnum::RSLAVE),
                     Propagation::Bidirectional => Some(MountBindOptionsPropagationEnum::RSHARED),

@@ -12,17 +12,18 @@ use futures_util::StreamExt as _;
 use crate::engine::sentence;
 use crate::shared::Shared;
 
-/// How much of a probe's output is kept: the kubelet's own bound.
+/// The maximum amount of a probe's output that is kept, as in the kubelet.
 const OUTPUT_MAX: usize = 10 << 10;
 
 /// The interval for checking whether a command has exited after its output ended.
 const END_INTERVAL: Duration = Duration::from_millis(20);
 
-/// How many commands of a container's probes may run on after their time. Docker cannot end a
-/// command, and one that hangs is begun again with every probe.
+/// The maximum number of timed-out probe commands that may still run in a container. Docker cannot
+/// kill a command, so a hanging one would pile up with every probe.
 const LINGERING_MAX: usize = 4;
 
-/// Runs a command in a container: success is exit code 0, and its output explains a failure.
+/// Runs a command in a container. Exit code 0 means success, and otherwise the output explains the
+/// failure.
 pub(crate) async fn probe(
     shared: &Shared,
     docker: &Docker,
@@ -58,7 +59,7 @@ pub(crate) async fn probe(
     }
 }
 
-/// How many commands of a container have outlived their probes.
+/// Returns how many of a container's commands have outlived their probes.
 async fn still_running(shared: &Shared, docker: &Docker, id: &ContainerId) -> usize {
     let known = shared.lingering().get(id).cloned().unwrap_or_default();
     let mut ended = Vec::new();
@@ -79,7 +80,8 @@ async fn still_running(shared: &Shared, docker: &Docker, id: &ContainerId) -> us
     known.len() - ended.len()
 }
 
-/// `begun` gets the exec's id once the command may be running.
+/// Runs a command and returns its exit code and output. `begun` receives the exec's ID as soon as
+/// the command may be running.
 async fn run(
     docker: &Docker,
     container: &str,
@@ -105,13 +107,14 @@ async fn run(
         output: mut stream, ..
     } = docker.start_exec(&exec.id, None).await.map_err(failed)?
     {
+        // Keep reading past the limit, so that the command never blocks on its output.
         while let Some(piece) = stream.next().await {
             let piece = piece.map_err(failed)?.into_bytes();
             let room = OUTPUT_MAX - output.len();
             output.extend_from_slice(&piece[..piece.len().min(room)]);
         }
     }
-    // The end of the output may be there before the end of the program, which may have closed it.
+    // The command may close its output before it exits, so poll for the exit.
     loop {
         let found = docker.inspect_exec(&exec.id).await.map_err(failed)?;
         if found.running != Some(true) {

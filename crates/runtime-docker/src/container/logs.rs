@@ -1,8 +1,8 @@
-//! Container output: followed from Docker's own log and given to the host, each line once.
+//! Follows a container's output in Docker's log, and passes each line to the host exactly once.
 //!
-//! Docker's log has a timestamp for each piece. After a restart of the Engine or this process, the
-//! reader resumes slightly before the last stored piece and skips duplicates. It does the same
-//! after a container's exit, because an Engine may disconnect a follower before the last lines
+//! Docker's log has a timestamp for each chunk. After a restart of the Engine or of this process,
+//! the reader resumes slightly before the last stored chunk and skips duplicates. It does the same
+//! after a container exits, because the Engine may disconnect a follower before the last lines
 //! (seen with 20.10).
 
 use std::sync::Arc;
@@ -20,18 +20,19 @@ use crate::shared::{Shared, State, Tracked};
 
 mod terminal;
 
-/// The silence after which the reader checks for missed output: after recent output, and at most.
-/// An Engine that rotates its log under load may lose its follower for ever (seen with 20.10).
+/// The initial and maximum idle time before the reader checks for missed output. An Engine that
+/// rotates its log under load may permanently lose its follower (seen with 20.10).
 const SILENCE: (Duration, Duration) = (Duration::from_secs(2), Duration::from_mins(1));
-/// How much later than its time a piece of one output may come into Docker's log, compared with the
-/// other output.
+/// How far out of order the chunks of stdout and stderr may be in Docker's log, relative to each
+/// other.
 const DISORDER: Duration = Duration::from_secs(2);
-/// How often the log of a container that has ended is asked for in vain.
+/// The maximum number of failed attempts to read the log of an exited container.
 const FAILURES_MAX: u32 = 5;
 /// The prefix of Docker's own errors in a terminal's log.
 const ENGINE_ERROR: &[u8] = b"Error grabbing logs: ";
 
-/// Follows a container's output until it has ended and everything was read. `drained` is told then.
+/// Follows a container's output until it has exited and everything has been read, and then signals
+/// `reading`.
 pub(crate) fn follow(shared: &Arc<Shared>, id: ContainerId) {
     let Some(tracked) = shared.container(&id) else {
         return;
@@ -57,33 +58,34 @@ pub(crate) fn follow(shared: &Arc<Shared>, id: ContainerId) {
 /// The output that remains when Docker's stream ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Left {
-    /// Future output, or output that the reader failed to get.
+    /// There is future output, or output that the reader failed to get.
     Something,
-    /// The output that the follower missed before the container ended.
+    /// The container has exited, but the follower may have missed its last output.
     Rest,
     Nothing,
 }
 
 #[derive(Debug)]
 struct Reader {
-    /// The positions in standard output and standard error. Docker reads them concurrently, so only
-    /// the pieces of one stream are ordered.
+    /// The positions in stdout and stderr. Docker reads them concurrently, so chunks are only
+    /// ordered within one stream.
     heard: [Heard; 2],
-    /// Its output is a terminal's.
+    /// Whether the container has a terminal.
     tty: bool,
-    /// How often the log could not be read since something came.
+    /// The number of failed reads since output last arrived.
     failures: u32,
 }
 
-/// The host's position in one output.
+/// How much of one stream the host has received.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Heard {
-    /// When the last piece was written.
+    /// The timestamp of the last chunk.
     until: Option<Timestamp>,
-    /// The number of stored pieces with exactly that time; `None`: presumably all.
+    /// The number of stored chunks with exactly that timestamp. `None` assumes that all of them are
+    /// stored.
     at_until: Option<usize>,
-    /// The last piece is not the end of its line. The rest of the same line has the same time,
-    /// however late it comes.
+    /// Whether the last chunk left its line unfinished. The rest of the line has the same
+    /// timestamp, however late it arrives.
     in_line: bool,
 }
 
@@ -98,7 +100,7 @@ impl Heard {
         self.in_line = !text.ends_with(b"\n");
     }
 
-    /// Whether a piece was heard before. It is asked once for each piece from the beginning on.
+    /// Returns whether a chunk has already been received. Call this once for each chunk, in order.
     fn skips(&mut self, at: Timestamp) -> bool {
         let Some(until) = self.until else {
             return false;
@@ -118,8 +120,7 @@ impl Heard {
 }
 
 impl Reader {
-    /// A reader for a host that has everything until then: of standard output, and of standard
-    /// error.
+    /// Creates a reader for a host that already has stdout and stderr up to the given times.
     fn new(until: [Option<Timestamp>; 2], tty: bool) -> Self {
         Self {
             heard: until.map(|until| Heard {
@@ -131,7 +132,7 @@ impl Reader {
         }
     }
 
-    /// Reads as long as Docker gives something. A following reader waits for future output.
+    /// Reads until Docker's stream ends. If `follows` is set, this includes future output.
     async fn read(
         &mut self,
         shared: &Arc<Shared>,
@@ -157,9 +158,10 @@ impl Reader {
                 .logs(docker, Some(options.since(since).build()))
                 .boxed()
         };
-        // Skip as many recent pieces as the host already has.
+        // Work on a copy, which counts down the chunks that the host already has.
         let mut told = self.heard;
-        // Only a container with much output rotates its log.
+        // Start with the long timeout, because only a container with a lot of output rotates its
+        // log.
         let mut patience = SILENCE.1;
         loop {
             let Ok(next) = tokio::time::timeout(patience, stream.next()).await else {
@@ -170,13 +172,13 @@ impl Reader {
                 continue;
             };
             patience = SILENCE.0;
-            // Unframed data is the Engine's own message, or a frame that the connection's end cut
-            // off.
+            // Unframed data is either the Engine's own message or a frame truncated by a closed
+            // connection.
             if let Some(Ok(LogOutput::Console { message })) = &next
                 && (!self.tty || message.starts_with(ENGINE_ERROR))
             {
                 if !self.tty && stamped(message).0.is_some() {
-                    // After a start the Engine may not have said in time that this is a terminal.
+                    // At startup, the Engine may not have reported in time that this is a terminal.
                     self.tty = true;
                     return Left::Something;
                 }
@@ -191,7 +193,7 @@ impl Reader {
                 Some(Ok(LogOutput::StdIn { .. })) => continue,
                 Some(Err(error)) => return self.failed(shared, id, Some(&error)),
                 None if !follows => return Left::Nothing,
-                // The end of the log is that of the container, unless it is the Engine's own.
+                // The stream ends when the container exits, but also when the Engine stops.
                 None => {
                     return if is_running(&client, docker).await {
                         Left::Something
@@ -208,7 +210,7 @@ impl Reader {
             if !told[output as usize].skips(at) {
                 self.failures = 0;
                 let heard = &mut self.heard[output as usize];
-                // The driver `local` of Engine 20.10 drops the line end from the last piece of a
+                // The `local` driver of Engine 20.10 drops the newline from the last chunk of a
                 // long line.
                 let is_last = !self.tty && heard.in_line && text.len() < terminal::PIECE_BYTES;
                 let mended = (is_last && !text.ends_with(b"\n")).then(|| [text, b"\n"].concat());
@@ -219,7 +221,7 @@ impl Reader {
         }
     }
 
-    /// From which second on Docker has something that was not heard.
+    /// Returns the Unix time in seconds from which Docker may have output that the host lacks.
     fn since(&self) -> i32 {
         let last = self
             .heard
@@ -238,7 +240,7 @@ impl Reader {
         })
     }
 
-    /// Whether Docker's log ends with something that was not heard.
+    /// Returns whether the last entry in Docker's log has not been received.
     async fn is_behind(&self, client: &bollard::Docker, docker: &str) -> bool {
         let options = LogsOptionsBuilder::new()
             .stdout(true)
@@ -261,7 +263,7 @@ impl Reader {
             .is_some_and(|at| until.is_none_or(|until| at > until))
     }
 
-    /// Handles a failed read. The log of an ended container gets a few more attempts.
+    /// Handles a failed read. The log of an exited container gets only a few more attempts.
     fn failed(&mut self, shared: &Shared, id: &ContainerId, error: Option<&Error>) -> Left {
         self.failures += 1;
         let is_gone = error.is_some_and(|error| is_missing(error) || is_conflict(error));
@@ -284,11 +286,12 @@ async fn is_running(client: &bollard::Docker, docker: &str) -> bool {
         .await;
     match found {
         Ok(found) => found.state.and_then(|state| state.running) == Some(true),
+        // If in doubt, assume that it is running, so that the reader tries again.
         Err(error) => !is_missing(&error),
     }
 }
 
-/// A piece without its time, and the time.
+/// Splits a chunk into its timestamp and its text.
 fn stamped(bytes: &[u8]) -> (Option<Timestamp>, &[u8]) {
     let Some(space) = bytes.iter().position(|byte| *byte == b' ') else {
         return (None, bytes);

@@ -11,10 +11,10 @@ use crate::engine::sentence;
 use crate::pod::blocking;
 use crate::shared::Shared;
 
-/// Stands for no limit: the Engine cannot take a memory limit away.
+/// Stands in for "no limit", because the Engine cannot remove a memory limit.
 const MEMORY_UNLIMITED: i64 = 1 << 62;
 
-/// Resizes a container. The error is a sentence for the pod's condition.
+/// Resizes a container. The error is the message for the pod's condition.
 pub(crate) async fn container(
     shared: &Shared,
     id: &ContainerId,
@@ -35,6 +35,7 @@ pub(crate) async fn container(
     let mut new = HostConfig::default();
     create::limit(&mut new, limits);
     let had = old.memory.filter(|bytes| *bytes > 0);
+    // Lowering the limit below the current usage could get the container killed, so check first.
     if new
         .memory
         .is_some_and(|bytes| bytes < had.unwrap_or(MEMORY_UNLIMITED))
@@ -72,7 +73,7 @@ pub(crate) async fn container(
         cpu_shares: new.cpu_shares,
         ..ContainerUpdateBody::default()
     };
-    // The pod grows before its container and shrinks after it.
+    // The pod's limit must grow before its container's and shrink after it, so set it twice.
     limit_pod().await?;
     docker
         .update_container(&name, update)
@@ -81,8 +82,8 @@ pub(crate) async fn container(
     limit_pod().await
 }
 
-/// Prepares the pod's cgroup for a new container, and returns its `CgroupParent`; `None` without
-/// shared limits.
+/// Prepares the pod's cgroup for a new container and returns its `CgroupParent`, or `None` if there
+/// are no shared limits.
 pub(crate) async fn parent(
     pod: Uid,
     sandbox_id: String,
@@ -93,8 +94,8 @@ pub(crate) async fn parent(
     }
     blocking(move || {
         let cgroup = PodCgroup::beside(&pod, &sandbox_id)?;
-        // A pod that holds more than its new limit keeps the old one. The resize of its other
-        // containers reports that.
+        // A pod that uses more than its new limit keeps the old one. Resizing its other containers
+        // reports the problem.
         if cgroup.check(limits).is_ok() {
             cgroup.limit(limits)?;
         }

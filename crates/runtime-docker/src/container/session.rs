@@ -1,4 +1,4 @@
-//! Sessions in containers: `exec` and `attach`, as Docker's own streams.
+//! `exec` and `attach` sessions, built on Docker's streams.
 
 use std::sync::Arc;
 
@@ -23,9 +23,9 @@ use tokio_util::compat::{TokioAsyncReadCompatExt as _, TokioAsyncWriteCompatExt 
 use crate::engine::sentence;
 use crate::shared::{Shared, State, Tracked};
 
-/// How many bytes of output wait for a client.
+/// The size of the output buffer for a client, in bytes.
 const OUTPUT_BYTES: usize = 64 << 10;
-/// How many sizes of a terminal wait for Docker; only the last one matters.
+/// The number of terminal resizes that may be queued for Docker. Only the last one matters.
 const SIZES: usize = 8;
 
 type Output = BoxStream<'static, Result<LogOutput, bollard::errors::Error>>;
@@ -38,7 +38,7 @@ enum Terminal {
     Container(String),
 }
 
-/// Opens a session with the instance of a container that runs.
+/// Opens a session with the running instance of a container.
 pub(crate) async fn open(shared: &Arc<Shared>, spec: SessionSpec) -> Result<Session, OpenError> {
     let docker = shared.engine.client().map_err(OpenError::other)?;
     let (_, tracked) = running(shared, &spec)?;
@@ -111,7 +111,7 @@ async fn exec(
     Ok(session)
 }
 
-/// A command's exit code, once its output is over.
+/// Waits for a command's output to end, and returns its exit code.
 async fn exec_exit(
     docker: &Docker,
     id: &str,
@@ -126,7 +126,7 @@ async fn exec_exit(
                 .map(|code| code as i32)
                 .ok_or_else(|| OpenError::other("the command did not begin"));
         }
-        // Its output may be closed while it runs on.
+        // The command may keep running after it has closed its output.
         tokio::time::sleep(std::time::Duration::from_millis(20)).await;
     }
 }
@@ -146,9 +146,9 @@ async fn attach(
         .attach_container(&tracked.docker, Some(options))
         .await
         .map_err(failed)?;
-    // The node learns of an exit later than the Engine. The Engine attaches to an exited container
-    // too, and keeps those streams open for a next start that never comes. A container that still
-    // runs after the attach closes them when it exits.
+    // The node learns of an exit later than the Engine does. The Engine also attaches to an exited
+    // container, and keeps those streams open for a restart that never comes. Checking after the
+    // attach is safe, because a container that is still running closes them when it exits.
     let inspected = docker
         .inspect_container(&tracked.docker, None::<InspectContainerOptions>)
         .await
@@ -164,6 +164,7 @@ async fn attach(
         let mut wait = std::pin::pin!(client.wait_container(&id, None::<WaitContainerOptions>));
         match wait.next().await {
             Some(Ok(ended)) => Ok(ended.status_code as i32),
+            // bollard reports a nonzero exit code as an error.
             Some(Err(bollard::errors::Error::DockerContainerWaitError { code, .. })) => {
                 Ok(code as i32)
             }
@@ -176,7 +177,8 @@ async fn attach(
     Ok(session)
 }
 
-/// Docker's two streams as the session's; `ended` signals that the output is over.
+/// Wraps Docker's input and output streams in a session. `ended` receives a signal for the end of
+/// the output.
 fn join(
     docker: &Docker,
     spec: &SessionSpec,
@@ -207,7 +209,7 @@ fn join(
     }
 }
 
-/// Passes output to its readers, and drops streams without a reader.
+/// Copies output to its readers, discarding streams that have none.
 async fn carry(
     output: Output,
     mut stdout: DuplexStream,
@@ -249,7 +251,7 @@ fn resize(docker: &Docker, terminal: Terminal) -> Resize {
         }
     });
     Box::new(move |size| {
-        // A full queue has a newer size behind it soon.
+        // The queue only fills during a burst of resizes, so another size is likely to follow.
         let _ = sender.try_send(size);
     })
 }
@@ -259,7 +261,7 @@ mod tests {
     use super::*;
     use crate::fake_engine::FakeEngine;
 
-    /// Attaches to a container that the node still takes for running, and that is in this state on
+    /// Attaches to a container that the node still considers running, and that has this state in
     /// the Engine.
     async fn attach_to(state: &'static str) -> Result<Session, OpenError> {
         let engine = FakeEngine::new(move |request| match request.split('?').next().unwrap() {

@@ -12,11 +12,11 @@ use futures_util::stream::{self, StreamExt as _};
 
 use crate::shared::{Shared, State};
 
-/// How many containers are measured at one time.
+/// The maximum number of containers measured concurrently.
 const MEASURED_AT_ONCE: usize = 8;
 
-/// The use of all running containers, by the text of their ids; a container that cannot be measured
-/// is left out.
+/// Returns the usage of all running containers, keyed by the string form of their IDs. Containers
+/// that cannot be measured are omitted.
 pub(crate) async fn usage(shared: &Arc<Shared>) -> BTreeMap<String, Usage> {
     let Ok(docker) = shared.engine.client() else {
         return BTreeMap::new();
@@ -36,8 +36,8 @@ pub(crate) async fn usage(shared: &Arc<Shared>) -> BTreeMap<String, Usage> {
         .await
 }
 
-/// The bytes that each running container of a pod has written outside volumes. The Engine scans all
-/// those files.
+/// Returns the bytes that each of a pod's running containers has written outside its volumes. The
+/// Engine has to scan all those files.
 pub(crate) async fn written(shared: &Shared, pod: &Uid) -> BTreeMap<String, u64> {
     let Ok(docker) = shared.engine.client() else {
         return BTreeMap::new();
@@ -73,10 +73,11 @@ pub(crate) async fn measure(docker: &Docker, id: &str) -> Option<Usage> {
     stats.next().await?.ok().map(|stats| usage_of(&stats))
 }
 
-/// The working set: reclaimable memory does not count.
+/// Converts Docker's statistics. Memory is the working set, which excludes reclaimable pages.
 fn usage_of(stats: &ContainerStatsResponse) -> Usage {
     let memory = stats.memory_stats.clone().unwrap_or_default();
     let parts = memory.stats.unwrap_or_default();
+    // The key differs between cgroup v1 and v2.
     let idle = parts
         .get("total_inactive_file")
         .or_else(|| parts.get("inactive_file"))

@@ -1,6 +1,6 @@
-//! Copies of an image between the Engines of a cluster.
+//! Copies images between the Engines of a cluster.
 //!
-//! An archive travels without names. The receiver names the image only after it has verified it.
+//! Archives are sent without names. The receiver tags an image only after verifying it.
 
 use std::io;
 
@@ -20,14 +20,14 @@ use super::origin::{self, Origin};
 use super::{look, tagged};
 use crate::engine::{is_missing, sentence};
 
-/// The images of one Docker Engine. Each error is a sentence from the Engine, or about a failed
+/// The images of one Docker Engine. Each error is a message from the Engine or about a failed
 /// check.
 #[derive(Clone, Debug)]
 pub struct EngineImages(pub(crate) Docker);
 
 impl EngineImages {
-    /// The image of a name, and whether it certainly came from no registry. `None`: the Engine has
-    /// none.
+    /// Returns the image with this name and whether it is known to be local rather than pulled, or
+    /// `None` if the Engine does not have it.
     pub async fn find(&self, name: &str) -> Result<Option<(ImageVersion, bool)>, String> {
         let found = look(&self.0, name)
             .await
@@ -35,12 +35,12 @@ impl EngineImages {
         let is_local = |found: &ImageInspect| {
             origin::of(name, found, &self.0.client_version()) == Origin::Machine
         };
-        // The Engine's own spelling, as in `docker images`.
+        // Use the short form that `docker images` shows.
         let shown = name.strip_prefix("docker.io/library/").unwrap_or(name);
         Ok(found.map(|found| (version(shown, &found), is_local(&found))))
     }
 
-    /// The archive of the image with this id, as `docker save` writes it.
+    /// Streams the image with this ID as a `docker save` archive.
     pub fn save(&self, id: &str) -> BoxStream<'static, io::Result<Bytes>> {
         let docker = self.0.clone().with_timeout(LOAD_WAIT);
         let id = id.to_owned();
@@ -50,8 +50,8 @@ impl EngineImages {
             .boxed()
     }
 
-    /// Loads such an archive, and returns the id of its image if that has the checksum. The Engine
-    /// verifies each layer by its digest.
+    /// Loads an archive from [`Self::save`], and returns the ID of the image that matches
+    /// `checksum`. The Engine verifies each layer against its digest.
     pub async fn load(
         &self,
         checksum: &str,
@@ -70,7 +70,7 @@ impl EngineImages {
         Err(format!("the copy does not have the digest {checksum}"))
     }
 
-    /// Points a name at the image with this id.
+    /// Tags the image with this ID.
     pub async fn name(&self, id: &str, name: &str) -> Result<(), String> {
         tag(&self.0, id, name).await
     }
@@ -93,8 +93,8 @@ impl EngineImages {
     }
 }
 
-/// Docker's two image stores give one image different ids. So the checksum covers the layers'
-/// digests and the configuration instead.
+/// Describes an image's version. Docker's two image stores give the same image different IDs, so
+/// the checksum covers the layer digests and the configuration instead.
 fn version(name: &str, found: &ImageInspect) -> ImageVersion {
     let created = found
         .created
@@ -103,7 +103,7 @@ fn version(name: &str, found: &ImageInspect) -> ImageVersion {
         .unwrap_or(Timestamp::EPOCH);
     let config = found.config.clone().unwrap_or_default();
     let layers = found.root_fs.clone().and_then(|root| root.layers);
-    // Some versions of the Engine leave out an empty field.
+    // Some versions of the Engine omit empty fields, so treat missing and empty alike.
     let texts =
         [config.user, config.working_dir, config.stop_signal].map(Option::unwrap_or_default);
     let lists = [layers, config.entrypoint, config.cmd, config.env].map(Option::unwrap_or_default);

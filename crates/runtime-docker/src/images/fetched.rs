@@ -1,17 +1,18 @@
-//! The images that this node has fetched from registries, where the Engine does not say where an
-//! image came from.
+//! Tracks the images that this node has pulled from registries, for Engines that do not record an
+//! image's origin.
 //!
-//! Without this a pod that a registry refuses would get the image that another pod was let in for.
+//! Without this, a pod that the registry denies could use an image that was pulled with another
+//! pod's credentials.
 
 use std::collections::VecDeque;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
-/// How many images are remembered; the oldest are forgotten first.
+/// The maximum number of images remembered. The oldest are forgotten first.
 const IMAGES_MAX: usize = 4_096;
 
-/// Docker's ids of these images, the oldest first.
+/// Docker's IDs of the pulled images, oldest first.
 #[derive(Debug)]
 pub(crate) struct Fetched {
     file: PathBuf,
@@ -19,7 +20,7 @@ pub(crate) struct Fetched {
 }
 
 impl Fetched {
-    /// Reads the list from a folder.
+    /// Reads the list from a directory.
     pub(crate) fn read(folder: &Path) -> Self {
         let file = folder.join("fetched-images");
         let text = fs::read_to_string(&file).unwrap_or_else(|error| {

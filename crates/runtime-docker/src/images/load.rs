@@ -1,4 +1,4 @@
-//! Archives of images, as `docker save` writes them: given to Docker under the name that pods use.
+//! Loads `docker save` archives into Docker, under the name that pods use.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,19 +13,19 @@ use futures_util::{Stream, StreamExt as _};
 use super::{DockerImage, look, tagged};
 use crate::engine::sentence;
 
-/// How long an archive may take to come and to be unpacked.
+/// The timeout for transferring and unpacking an archive.
 pub(super) const LOAD_WAIT: Duration = Duration::from_hours(1);
 /// The prefixes of Docker's messages for a loaded image, with and without a name.
 const LOADED: [&str; 2] = ["Loaded image: ", "Loaded image ID: "];
-/// The most images of an archive.
+/// The maximum number of images in an archive.
 const IMAGES_MAX: usize = 64;
 
-/// Gives Docker an archive, and its image a name. The names that the archive has itself point at
-/// its images, too, as after `docker load`.
+/// Loads an archive into Docker and tags its image as `name`. As with `docker load`, the names in
+/// the archive are applied too.
 ///
 /// # Errors
 ///
-/// Docker's error, or an archive with several images and none of this name.
+/// Fails on a Docker error, or if the archive has several images and none is called `name`.
 pub(crate) async fn load(
     docker: &Docker,
     name: &str,
@@ -43,7 +43,7 @@ pub(crate) async fn load(
         .iter()
         .any(|name| canonical_image_name(name).as_ref() == Ok(&wanted))
     {
-        // One image may have several names.
+        // One image may have several names, so count distinct IDs.
         let mut images = BTreeMap::new();
         for name in names {
             let found = look(docker, &name)
@@ -76,7 +76,7 @@ pub(crate) async fn load(
     })
 }
 
-/// Points a name at the image `source`.
+/// Tags the image `source` as `name`.
 pub(super) async fn tag(docker: &Docker, source: &str, name: &str) -> Result<(), String> {
     let full = tagged(name);
     let (repository, tag) = full.rsplit_once(':').unwrap_or((&full, "latest"));
@@ -90,7 +90,7 @@ pub(super) async fn tag(docker: &Docker, source: &str, name: &str) -> Result<(),
         .map_err(|error| sentence(&error))
 }
 
-/// Has Docker take an archive in; the names of its images, or the ids of those without.
+/// Loads an archive into Docker. Returns the names of its images, or their IDs if they are unnamed.
 pub(super) async fn unpack(
     docker: &Docker,
     archive: impl Stream<Item = std::io::Result<Bytes>> + Send + 'static,

@@ -1,25 +1,25 @@
-//! The origin of an image in Docker's store. The runtime asks a registry only for images that came
-//! from one.
+//! Determines the origin of an image in Docker's store. The runtime only contacts a registry for
+//! images that came from one.
 
 use bollard::ClientVersion;
 use bollard::models::ImageInspect;
 use coracle_runtime::{canonical_image_name, repository_of};
 
-/// The API version from which on the containerd image store says where an image came from.
+/// The first API version in which the containerd image store reports an image's origin.
 const TOLD_FROM: (usize, usize) = (1, 53);
 
 /// The relation of an image to the registry in its name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Origin {
-    /// It was built, loaded or tagged on this machine, and that registry has nothing to do with it.
+    /// The image was built, loaded or tagged on this machine, and is unrelated to that registry.
     Machine,
-    /// It was pulled from there, or pushed to it.
+    /// The image was pulled from that registry or pushed to it.
     Registry,
-    /// The Engine does not say.
+    /// The Engine does not report the origin.
     Unknown,
 }
 
-/// Where the image came from that Docker has under a name.
+/// Returns the origin of the image that Docker has under `name`.
 pub(super) fn of(name: &str, found: &ImageInspect, version: &ClientVersion) -> Origin {
     let Some(repository) = repository(name) else {
         return Origin::Unknown;
@@ -36,7 +36,7 @@ pub(super) fn of(name: &str, found: &ImageInspect, version: &ClientVersion) -> O
         let mut from = pulled.filter_map(|pull| pull.repository.as_deref());
         from.any(|from| remembered(from) == remembered(&repository))
     } else {
-        // A digest is known here only once a registry gave it, or was given the image.
+        // The classic store only has a repository digest after a pull or a push.
         found
             .repo_digests
             .iter()
@@ -50,8 +50,8 @@ pub(super) fn of(name: &str, found: &ImageInspect, version: &ClientVersion) -> O
     }
 }
 
-/// Whether an image is in the containerd image store. That one has a digest for each name of each
-/// image: the image's own id.
+/// Returns whether an image is in the containerd image store. That store reports the image's own ID
+/// as the digest for each of its names.
 fn is_in_containerd(found: &ImageInspect) -> bool {
     let digests = || {
         found
@@ -63,13 +63,13 @@ fn is_in_containerd(found: &ImageInspect) -> bool {
     found.descriptor.is_some() || digests().any(|(_, digest)| Some(digest) == found.id.as_deref())
 }
 
-/// The repository of a name in its canonical spelling, as in `docker.io/library/web`.
+/// Returns the canonical repository of a name, such as `docker.io/library/web`.
 fn repository(name: &str) -> Option<String> {
     Some(repository_of(&canonical_image_name(name).ok()?).to_owned())
 }
 
-/// A repository as the containerd image store remembers it. Its registry has no port, and one
-/// without a dot is taken for a user of Docker Hub.
+/// Normalizes a repository as the containerd image store records it. The registry loses its port,
+/// and a registry without a dot is mistaken for a Docker Hub user.
 fn remembered(repository: &str) -> String {
     let repository = repository.strip_prefix("docker.io/").unwrap_or(repository);
     match repository.split_once('/') {

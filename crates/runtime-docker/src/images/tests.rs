@@ -36,8 +36,7 @@ fn an_images_id_is_its_digest_at_the_registry_where_it_has_one() {
     assert_eq!(info("web:v1", &found, None).id, "web@sha256:ef");
 }
 
-/// An Engine whose registries know no image, with one that is named `web:latest`, and the result of
-/// a pull.
+/// Pulls from an Engine that has an image named `web:latest` and whose registries know no images.
 async fn wanted(
     image: &str,
     policy: PullPolicy,
@@ -52,7 +51,7 @@ async fn wanted(
     .await
 }
 
-/// The same on a node that has fetched images.
+/// Like `wanted`, but on a node that has already pulled images.
 async fn wanted_by(
     known: &Fetched,
     image: &str,
@@ -63,7 +62,7 @@ async fn wanted_by(
         format!(r#"{{"Id":"sha256:ab","RepoTags":["web:latest"],"RepoDigests":[{digests}]}}"#);
     let engine = FakeEngine::new(move |request| match request {
         "GET /images/web:latest/json" => (200, found.clone().into_bytes()),
-        // Docker takes a word without a tag for the beginning of an id, too.
+        // Docker also treats a word without a tag as an ID prefix.
         request if request.starts_with("GET /images/") && !request.contains(':') => {
             (200, found.clone().into_bytes())
         }

@@ -1,5 +1,5 @@
-//! Image volumes. Docker Engine mounts images only from version 28 on, so the pod gets a copy of
-//! the image's files.
+//! Image volumes. Docker Engine can only mount images since version 28, so each pod gets a copy of
+//! the image's files instead.
 
 use std::io::{self, Seek as _};
 use std::os::unix::fs::PermissionsExt as _;
@@ -19,10 +19,11 @@ use crate::engine::sentence;
 use crate::shared::Shared;
 use crate::{images, labels, machine, pod, watch};
 
-/// The most bytes of an image's files. Each pod has its own copy, which no limit of the pod counts.
+/// The size limit of an image volume. Each pod has its own copy, which does not count against any
+/// of the pod's limits.
 const BYTES_MAX: u64 = 16 << 30;
-/// Files and folders that the Engine adds to every container. A folder goes only if the image has
-/// nothing in it.
+/// The files and directories that the Engine adds to every container. A directory is only removed
+/// if the image has nothing in it.
 const ADDED: [&str; 12] = [
     ".dockerenv",
     "dev/console",
@@ -38,7 +39,7 @@ const ADDED: [&str; 12] = [
     "sys",
 ];
 
-/// Pulls an image and unpacks it for a pod, unless the pod has the volume already.
+/// Pulls an image and unpacks it for a pod, unless the pod already has the volume.
 pub(crate) async fn make(
     shared: &Shared,
     pod: &Uid,
@@ -61,7 +62,7 @@ pub(crate) async fn make(
     })
     .await;
     pulled.map_err(|error| error.sentence(image))?;
-    // The container never starts. The Engine only wants it to have a command.
+    // The container is never started, but the Engine requires it to have a command.
     let body = ContainerCreateBody {
         image: Some(image.into()),
         entrypoint: Some(vec!["/none".into()]),
@@ -84,7 +85,7 @@ pub(crate) async fn make(
     .await
 }
 
-/// The files of a container as an archive in a file without a name.
+/// Exports a container's files as an archive in an anonymous temporary file.
 async fn export(docker: &Docker, id: &str, parent: &Path) -> io::Result<std::fs::File> {
     tokio::fs::create_dir_all(parent).await?;
     let mut file = tokio::fs::File::from_std(tempfile::tempfile_in(parent)?);
@@ -104,14 +105,15 @@ async fn export(docker: &Docker, id: &str, parent: &Path) -> io::Result<std::fs:
     Ok(file.into_std().await)
 }
 
-/// The folder appears whole or not at all, also after a power cut. The library makes no devices and
-/// drops set-user-ID bits.
+/// Unpacks an archive so that the directory appears atomically, even across a power failure. The
+/// tar crate creates no devices and drops setuid bits.
 fn unpack(mut archive: std::fs::File, parent: &Path, folder: &Path) -> io::Result<()> {
     archive.rewind()?;
     let fresh = tempfile::tempdir_in(parent)?;
     let mut archive = tar::Archive::new(io::BufReader::new(archive));
     archive.set_preserve_ownerships(machine::gives_away());
     archive.unpack(fresh.path())?;
+    // Use `cap_std`, so that a symlink in the image cannot redirect the removals to the node.
     let inside = Dir::open_ambient_dir(fresh.path(), cap_std::ambient_authority())?;
     for path in ADDED {
         let _ = inside

@@ -1,9 +1,9 @@
-//! Parts of volumes that containers write to, held in place while a container is made.
+//! Pins the subpaths of writable volumes in place while a container is created.
 //!
-//! A container may put links into such a volume at any moment, so the path of a `subPath` must be
-//! looked up once. The part is opened inside of the volume and mounted, by its open handle, at a
-//! place that no container reaches. The Engine mounts it from there. Once the container runs, it
-//! has a mount of its own, and the pin is taken away. This takes root, and the Engine on the same
+//! A container can plant symlinks in such a volume at any moment, so a `subPath` must be resolved
+//! exactly once. It is opened within the volume and bind-mounted, by file descriptor, at a location
+//! that no container can reach. The Engine mounts it from there. Once the container is running it
+//! has its own mount, and the pin is removed. This requires root, and the Engine on the same
 //! machine.
 
 use std::cell::Cell;
@@ -17,11 +17,11 @@ use coracle_runtime::ContainerId;
 use nix::libc::O_NONBLOCK;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 
-/// Where pins are. Nothing deletes this folder with its contents: a pin leads to the files of a
-/// user.
+/// The directory of the pins. It must never be deleted recursively, because pins lead to users'
+/// files.
 const FOLDER: &str = "/run/coracle/parts";
 
-/// The pins of one instance of a container.
+/// The pins of one container instance.
 #[derive(Debug)]
 pub(crate) struct Pins {
     folder: PathBuf,
@@ -29,7 +29,7 @@ pub(crate) struct Pins {
 }
 
 impl Pins {
-    /// The pins of a container; `None` where this process may not mount.
+    /// Returns a container's pins, or `None` if this process is not allowed to mount.
     pub(crate) fn of(id: &ContainerId) -> Option<Self> {
         use std::os::unix::fs::MetadataExt as _;
 
@@ -43,17 +43,18 @@ impl Pins {
         })
     }
 
-    /// Pins a part of a volume; one that is missing is made as a folder.
+    /// Pins a subpath of a volume, creating it as a directory if it is missing.
     pub(crate) fn pin(&self, volume: &Path, part: &Path) -> io::Result<PathBuf> {
         let volume = Dir::open_ambient_dir(volume, ambient_authority())?;
         make(&volume, part)?;
-        // Opening a pipe for reading would wait for its writer.
+        // Without `O_NONBLOCK`, opening a FIFO would wait for a writer.
         let opened =
             volume.open_with(part, OpenOptions::new().read(true).custom_flags(O_NONBLOCK))?;
         let number = self.next.replace(self.next.get() + 1);
         if number == 0 {
-            // An Engine that does not see this process's mounts must find no pin. It would mount
-            // the empty file below, and lose the writes.
+            // Put the pins on a tmpfs, so that an Engine that cannot see this process's mounts
+            // finds nothing. Otherwise it would mount the empty placeholder, and writes would be
+            // lost.
             fs::create_dir_all(&self.folder)?;
             mount(
                 Some("tmpfs"),
@@ -84,7 +85,8 @@ impl Pins {
     pub(crate) fn release(&self) {
         for pin in fs::read_dir(&self.folder).into_iter().flatten().flatten() {
             let _ = umount2(&pin.path(), MntFlags::MNT_DETACH);
-            // Neither deletes a folder's contents, and both fail while something is mounted there.
+            // Neither call deletes a directory's contents, and both fail while something is still
+            // mounted there.
             let _ = fs::remove_file(pin.path()).or_else(|_| fs::remove_dir(pin.path()));
         }
         let _ = umount2(&self.folder, MntFlags::MNT_DETACH);
@@ -95,7 +97,8 @@ impl Pins {
     }
 }
 
-/// Makes a folder inside of a volume, wherever links in it lead, unless something is there.
+/// Creates a directory in a volume unless the path exists. Symlinks cannot lead it out of the
+/// volume.
 pub(super) fn make(volume: &Dir, part: &Path) -> io::Result<()> {
     if volume.try_exists(part)? {
         return Ok(());

@@ -1,8 +1,8 @@
-//! Keeps the node's protected paths out of the mounts of its other paths.
+//! Keeps the node's protected paths out of `hostPath` mounts.
 //!
-//! The runtime refuses a mount of a protected path, and covers one that lies below a mount. The
-//! Engine looks the paths up again when the container starts. So this check does not stop a
-//! container that swaps links at that moment: Pod Security has to.
+//! The runtime rejects a mount of a protected path, and masks protected paths beneath a mount. The
+//! Engine resolves the paths again when the container starts, so this check cannot stop a container
+//! that swaps symlinks at that moment. Pod Security has to prevent that.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -12,10 +12,10 @@ use coracle_sandbox::pod_files::relative;
 
 use super::{Backing, Mounted};
 
-/// Each process has a folder here, with a link to its view of the node's files.
+/// Each process has a directory here, with a symlink to its view of the node's files.
 const PROC: &str = "/proc";
 
-/// A path of the node without links. Its end may be missing.
+/// Resolves the symlinks in a path whose last components need not exist.
 fn real(path: &Path) -> PathBuf {
     let existing = path
         .ancestors()
@@ -27,7 +27,7 @@ fn real(path: &Path) -> PathBuf {
     whole
 }
 
-/// Returns a path of the node without links, unless it is a protected one or lies below one.
+/// Resolves the symlinks in a path, and rejects it if it is protected or beneath a protected path.
 pub(super) fn check(path: &Path, protected: &[PathBuf]) -> Result<PathBuf, String> {
     let found = real(path);
     if protected
@@ -42,11 +42,12 @@ pub(super) fn check(path: &Path, protected: &[PathBuf]) -> Result<PathBuf, Strin
     Ok(found)
 }
 
-/// Checks a container's mounts of the node's paths, and returns the further mounts that hide
-/// protected paths below them.
+/// Checks a container's `hostPath` mounts, and returns the additional mounts that mask the
+/// protected paths beneath them.
 ///
-/// It removes the links from the volumes' paths, because some lead elsewhere for the Engine than
-/// for this process. `host_pid`: the pod sees the node's processes in any case.
+/// This also resolves the symlinks in the volumes' paths, because some point elsewhere for the
+/// Engine than for this process. With `host_pid`, the pod sees the node's processes anyway, so
+/// `/proc` is not masked.
 pub(crate) fn masks(
     spec: &ContainerSpec,
     volumes: &mut BTreeMap<String, Backing>,
@@ -90,7 +91,7 @@ pub(crate) fn masks(
             outermost.filter_map(|path| Some((path, path.strip_prefix(&source).ok()?)))
         {
             if mount.propagation == Propagation::Bidirectional {
-                // The mask would cover the path on the node, too.
+                // The mask would propagate back and hide the path on the node too.
                 return Err(ContainerError::Create(format!(
                     "hostPath {}: a Bidirectional mount cannot hide {}",
                     source.display(),
@@ -118,8 +119,8 @@ pub(crate) fn masks(
                         read_only: true,
                         propagation,
                     },
-                    // No container can rename a mount point, which would take the protected path
-                    // away from its mask.
+                    // Turn each directory on the way into a mount point, which cannot be renamed. A
+                    // rename would move the protected path out from under its mask.
                     (false, _) => Mounted::Path {
                         host: source.join(level),
                         path: shown,
@@ -134,7 +135,7 @@ pub(crate) fn masks(
     Ok(masks.into_values().collect())
 }
 
-/// Whether a path is `/proc`, or in the folder of a process.
+/// Returns whether a path is `/proc` itself or inside a process's directory there.
 fn shows_processes(path: &Path) -> bool {
     let is_number = |name: &std::ffi::OsStr| name.as_encoded_bytes().iter().all(u8::is_ascii_digit);
     path.strip_prefix(PROC)

@@ -257,8 +257,8 @@ fn a_link_in_an_image_does_not_mount_files_of_the_node() {
     );
 }
 
-/// The further mounts of a container that mounts a path below `home` at `/mnt`. The node protects
-/// `a/data` and `config` there.
+/// Returns the masks for a container that mounts a path under `home` at `/mnt`. The node protects
+/// `a/data` and `config` in `home`.
 fn masks(home: &Path, path: &str, mount: Mount) -> Result<Vec<String>, String> {
     let protected = ["a/data", "a/data/key", "config", "missing"]
         .map(|name| home.join(name))

@@ -1,4 +1,4 @@
-//! A running container whose exports a caller of this process calls.
+//! A handle for calling the exports of a container that runs in this process.
 
 use std::sync::Arc;
 
@@ -13,10 +13,10 @@ use crate::calls::value::{Invocation, Value};
 use crate::container::Container;
 use crate::shared::Shared;
 
-/// The most bytes of a result in WAVE.
+/// The maximum size of a WAVE-encoded result, in bytes.
 const RESULT_BYTES_MAX: usize = 1 << 20;
 
-/// A text that refuses to grow beyond [`RESULT_BYTES_MAX`].
+/// A string writer that fails rather than grow beyond [`RESULT_BYTES_MAX`].
 struct Bounded<'a>(&'a mut String);
 
 impl std::fmt::Write for Bounded<'_> {
@@ -36,7 +36,7 @@ fn in_wave(result: &Val) -> Result<Value, CallError> {
         .map_err(|_| CallError::new(CallErrorKind::ResultTooLarge, message))
 }
 
-/// The library in a pod.
+/// A running container whose component is a library.
 #[derive(Debug)]
 pub struct LibraryContainer {
     shared: Arc<Shared>,
@@ -44,7 +44,7 @@ pub struct LibraryContainer {
 }
 
 impl LibraryContainer {
-    /// The container of this name, or the only library of the pod.
+    /// Finds the named container or, without a name, the pod's only library.
     pub(crate) fn find<T>(
         shared: &Arc<Shared>,
         pod: &Uid,
@@ -85,11 +85,11 @@ impl LibraryContainer {
             .expect("`find` has chosen a library")
     }
 
-    /// The description of its exports, for a stub.
+    /// Describes the container's exports, so that another member can build a stub.
     ///
     /// # Errors
     ///
-    /// When the types are too large.
+    /// Fails if the types are too large.
     pub fn signature(&self) -> Result<Signature, CallError> {
         self.library().signature()
     }
@@ -99,9 +99,11 @@ impl LibraryContainer {
         library::call(&self.shared, self.container, job, 0)
     }
 
-    /// Runs a dynamic call. A wrong name or argument fails before any instance sees it.
+    /// Runs a dynamic call. A wrong name or argument is rejected before the call reaches an
+    /// instance.
     ///
-    /// `bytes` is the size of the encoded call, by which the container bounds its waiting calls.
+    /// `bytes` is the size of the encoded call, which counts toward the container's limit on
+    /// waiting calls.
     pub async fn invoke(self, invocation: Invocation, bytes: usize) -> Attempt<Option<Value>> {
         let is_wave = matches!(invocation, Invocation::Wave(_));
         let (export, arguments) = match self.library().exports.prepare(invocation) {
@@ -110,6 +112,7 @@ impl LibraryContainer {
         };
         let interface = export.interface.clone();
         let name = export.name.clone();
+        // A placeholder, which wasmtime overwrites with the result.
         let mut results = vec![Val::Bool(false); usize::from(export.has_result())];
         let job = Job::new(async move |mut store, instance| {
             let interface =
@@ -119,7 +122,7 @@ impl LibraryContainer {
             let function = function
                 .ok_or_else(|| wasmtime::format_err!("the instance has no function {name}"))?;
             let arguments: Vec<Val> = arguments.into_iter().map(Val::from).collect();
-            // The arguments fit, so any error is the guest's.
+            // The arguments have been type-checked, so any error comes from the guest.
             let called = function
                 .call_async(&mut store, &arguments, &mut results)
                 .await;

@@ -1,30 +1,30 @@
-//! Why a call of a component's export failed.
+//! Errors from calling a component's exports.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// The category of a failed call. Coracle never repeats a call that has begun.
+/// The category of a failed call. Coracle never retries a call that has started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum CallErrorKind {
     /// The target object does not exist.
     NotFound,
-    /// No pod has begun the call, so the caller may repeat it.
+    /// No pod started the call, so it is safe to retry.
     Unavailable,
-    /// The function, the arguments or the bindings do not fit the component, or the closure
-    /// returned an error of its own.
+    /// The function, arguments or bindings do not match the component, or the closure returned its
+    /// own error.
     Invalid,
-    /// The guest trapped or exited, or a host function failed or panicked. The message has the
+    /// The guest trapped or exited, or a host function failed or panicked. The message includes the
     /// guest's backtrace.
     Trap,
-    /// The call exceeded its time, and the node ended its instance.
+    /// The call timed out, and the node terminated its instance.
     Timeout,
-    /// The call or its container exceeded its fuel.
+    /// The call or its container ran out of fuel.
     OutOfFuel,
-    /// The call or its container exceeded its memory.
+    /// The call or its container exceeded its memory limit.
     OutOfMemory,
-    /// The function returned, but its result exceeds the bound for values that travel.
+    /// The function returned, but its result exceeds the size limit for transferred values.
     ResultTooLarge,
     /// The pod or its member went away. The call may have run in full, in part, or not at all.
     Unknown,
@@ -39,7 +39,7 @@ pub struct CallError {
 }
 
 impl CallError {
-    /// An error with a sentence for the caller.
+    /// Creates an error with a message for the caller.
     pub fn new(kind: CallErrorKind, message: impl Into<String>) -> Self {
         Self {
             kind,
@@ -47,7 +47,7 @@ impl CallError {
         }
     }
 
-    /// An error of the kind [`CallErrorKind::Unknown`] with this cause.
+    /// Creates a [`CallErrorKind::Unknown`] error with the given cause.
     pub fn unknown(cause: impl fmt::Display) -> Self {
         Self::new(
             CallErrorKind::Unknown,
@@ -65,7 +65,7 @@ impl CallError {
     }
 }
 
-/// Keeps the lines of a backtrace, because a failed `unwrap` prints this form.
+/// Prints the message unescaped, so that a backtrace stays readable when `unwrap` fails.
 impl fmt::Debug for CallError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:?}: {}", self.kind, self.message)

@@ -13,18 +13,19 @@ use wasmtime::component::{Component, Type, Val};
 use super::error::{CallError, CallErrorKind};
 use super::value::{Invocation, Value, fits};
 
-/// The most bytes of a stub's types. A small component can name types whose expansion is huge.
+/// The maximum size of a stub's type definitions, in bytes. A small component can declare types
+/// that are huge once expanded.
 const STUB_BYTES_MAX: usize = 256 << 10;
-/// The most bytes of a call in WAVE, and the bytes of the parser's stack for each of them. Only the
-/// used pages take memory.
+/// The maximum size of a WAVE-encoded call, in bytes.
 const WAVE_BYTES_MAX: usize = 64 << 10;
+/// The bytes of parser stack reserved per byte of input. Only the pages in use take memory.
 const STACK_BYTES_EACH: usize = 2 << 10;
 /// The longest name of a field, case or flag in a dynamic call. Each of wasmtime's values holds its
 /// own copy of the name.
 const NAME_BYTES_MAX: usize = 64;
-/// The most functions that an error lists.
+/// The maximum number of functions listed in an error message.
 const LISTED_MAX: usize = 12;
-/// The canonical ABI passes more flat parameters than this in memory.
+/// The canonical ABI passes parameters through memory if they flatten to more than this many.
 const FLAT_PARAMS_MAX: usize = 16;
 
 /// An exported function.
@@ -40,7 +41,7 @@ pub(crate) struct Export {
 #[derive(Debug)]
 pub(crate) struct Exports(Vec<Export>);
 
-/// The description of a component's exports, from which another member compiles a stub.
+/// A description of a component's exports, from which another member compiles a stub.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Signature {
     /// The stub in WebAssembly's text format. It imports `f0`, `f1` and so on, and exports them
@@ -48,12 +49,12 @@ pub struct Signature {
     pub(crate) text: String,
     /// The full name of the function behind each import.
     pub(crate) functions: Vec<String>,
-    /// The first functions that the stub lacks, because they have resources, streams or futures.
+    /// The first few functions that the stub omits because they use resources, streams or futures.
     pub(crate) omitted: Vec<String>,
 }
 
 impl Export {
-    /// The name as `wasmtime run --invoke` takes it: `acme:shop/rule.quote@1.0.0`.
+    /// Returns the name in the format of `wasmtime run --invoke`: `acme:shop/rule.quote@1.0.0`.
     fn full_name(&self) -> String {
         match self
             .interface
@@ -70,8 +71,8 @@ impl Export {
         self.ty.params().map(|(_, ty)| ty).chain(self.ty.results())
     }
 
-    /// Whether the function takes and returns only values. The functions of a resource have names
-    /// in brackets.
+    /// Returns whether the function takes and returns only plain values. A name that starts with a
+    /// bracket belongs to a resource.
     fn is_plain(&self) -> bool {
         !self.name.starts_with('[') && self.types().all(|ty| is_plain(&ty))
     }
@@ -80,7 +81,7 @@ impl Export {
         self.ty.results().len() > 0
     }
 
-    /// The error for arguments that do not fit.
+    /// Builds the error for arguments that do not match the function's parameters.
     fn mismatch(&self, why: impl std::fmt::Display) -> CallError {
         let params: Vec<String> = self
             .ty
@@ -95,8 +96,8 @@ impl Export {
     }
 }
 
-/// Parses a call on a thread whose stack grows with the text. Without optimisation, wasm-wave 0.254
-/// can overflow an ordinary stack.
+/// Parses a call on a thread whose stack size is proportional to the input. In unoptimized builds,
+/// wasm-wave 0.254 can overflow a normal stack.
 fn parse(text: &str) -> Result<Result<UntypedFuncCall<'_>, ParserError>, CallError> {
     if text.len() > WAVE_BYTES_MAX {
         return Err(CallError::invalid(format!(
@@ -139,7 +140,7 @@ fn is_plain(ty: &Type) -> bool {
     }
 }
 
-/// The name of a primitive type, and its core types in the canonical ABI.
+/// Returns the name of a primitive type, and its core types in the canonical ABI.
 fn primitive(ty: &Type) -> Option<(&'static str, &'static [&'static str])> {
     Some(match ty {
         Type::Bool => ("bool", &["i32"]),
@@ -189,10 +190,11 @@ impl Exports {
         self.0.is_empty()
     }
 
-    /// The function with this full name, or the only one that has this name without its version or
-    /// its interface.
+    /// Finds a function by its full name, or by an unambiguous name that omits the version or
+    /// interface.
     ///
-    /// A stub names the version that it was made for, and the pod may have a compatible one.
+    /// A compatible version also matches, because a stub names the version that it was built for
+    /// and the pod may run a different one.
     fn find(&self, name: &str) -> Result<&Export, CallError> {
         let is_meant = |export: &&Export| {
             let full = export.full_name();
@@ -215,6 +217,7 @@ impl Exports {
             &meant[..],
             meant.iter().find(|export| export.full_name() == name),
         ) {
+            // If several functions match, an exact match of the full name wins.
             ([export], _) | (_, Some(export)) => *export,
             ([], _) => {
                 let all = listed(&self.0.iter().collect::<Vec<_>>());
@@ -236,7 +239,7 @@ impl Exports {
             .ok_or_else(|| CallError::invalid(format!("{name} {why}")))
     }
 
-    /// The function of a dynamic call, and its checked arguments.
+    /// Resolves the function of a dynamic call, and type-checks its arguments.
     pub(crate) fn prepare(
         &self,
         invocation: Invocation,
@@ -252,7 +255,8 @@ impl Exports {
                 let (name, rest) = text.split_once('(').ok_or_else(form)?;
                 let export = self.find(name.trim().trim_start_matches('%'))?;
                 let types: Vec<Type> = export.ty.params().map(|(_, ty)| ty).collect();
-                // The parser's positions then count from the start of the caller's text.
+                // Replace the name with a simple one of the same length, so that the positions in
+                // parse errors still match the caller's input.
                 let text = format!("{}({rest}", "f".repeat(name.len()));
                 let parsed = parse(&text)?.and_then(|call| call.to_wasm_params(&types));
                 let parsed: Vec<Val> = parsed
@@ -305,7 +309,8 @@ impl Exports {
     }
 }
 
-/// The memory of a stub. A stub serves one call, so its allocator never frees.
+/// The memory and allocator of a stub. A stub instance serves one call, so the allocator never
+/// frees.
 const ALLOCATOR: &str = r#"
 (core module $heap
   (memory (export "memory") 1)
@@ -321,7 +326,7 @@ const ALLOCATOR: &str = r#"
 (alias core export $heap "realloc" (core func $realloc))
 "#;
 
-/// The type definitions of a stub so far.
+/// The type definitions generated so far for a stub.
 #[derive(Default)]
 struct StubText {
     types: String,
@@ -329,8 +334,8 @@ struct StubText {
 }
 
 impl StubText {
-    /// Each export lifts a core function that only calls the lowered import of the same type.
-    /// `None`: the types are too large.
+    /// Generates the stub component. Each export lifts a core function that just calls the lowered
+    /// import of the same type. Returns `None` if the types are too large.
     fn component(&mut self, exports: &[&Export]) -> Option<String> {
         const OPTIONS: &str = "(memory $memory) (realloc $realloc)";
         let [mut lowered, mut imports, mut bodies, mut given, mut lifted] =
@@ -353,8 +358,8 @@ impl StubText {
                 .collect::<Vec<_>>()
                 .concat();
             let params = params.join(" ");
-            // An import writes a large result to its last parameter, and an export returns the
-            // address. No flat value takes 16 bytes.
+            // For a large result, an import writes through a pointer in its last parameter, whereas
+            // an export returns a pointer. Every flat value fits in 16 bytes.
             let (import, result, body) = match results[..] {
                 [] | [_] => (
                     format!(") (result {}", results.concat()),
@@ -396,6 +401,7 @@ impl StubText {
             .ok()?;
             (self.types.len() <= STUB_BYTES_MAX).then_some(())?;
         }
+        // Export the functions under their original names, with one instance per interface.
         let numbered: Vec<(usize, &&Export)> = exports.iter().enumerate().collect();
         for (index, group) in numbered
             .chunk_by(|one, next| one.1.interface == next.1.interface)
@@ -425,8 +431,8 @@ impl StubText {
         ))
     }
 
-    /// Defines a type and returns its name. Each is imported, because an exported function may use
-    /// only records and cases with a name.
+    /// Defines a type and returns its name. Every type is also imported, because an exported
+    /// function may use only named records and variants.
     fn name(&mut self, ty: &Type) -> Option<String> {
         let quoted = |names: &mut dyn Iterator<Item = &str>| {
             names
@@ -481,9 +487,10 @@ impl StubText {
     }
 }
 
-/// The core types of a plain type, by the rules of flattening in the component model's canonical
-/// ABI.
+/// Flattens a plain type to core types, following the component model's canonical ABI.
 fn flat(ty: &Type) -> Vec<&'static str> {
+    // A variant is a discriminant followed by slots that all cases share. Where cases disagree, the
+    // slot becomes an integer wide enough for both.
     let cases = |payloads: &mut dyn Iterator<Item = Type>| {
         let mut joined = vec!["i32"];
         for (at, core) in payloads.flat_map(|ty| (1..).zip(flat(&ty))) {

@@ -1,4 +1,4 @@
-//! A typed call: a closure, and the store that it gets.
+//! A typed call: a closure and the store that it receives.
 
 use std::any::Any;
 use std::fmt;
@@ -11,18 +11,19 @@ use wasmtime_wasi::WasiView as _;
 
 use crate::container::guest::Guest;
 
-/// The store of the instance that one call gets. Pass `&mut store` to the functions of `bindgen!`.
+/// The store of the instance that handles a call. Pass `&mut store` to the functions that
+/// `bindgen!` generates.
 ///
-/// The node reuses an instance only if the closure has dropped its store when it returns.
+/// The node reuses the instance only if the closure has dropped the store by the time it returns.
 #[derive(Debug)]
 pub struct CallStore(pub(crate) OwnedMutexGuard<Store<Guest>>);
 
 impl CallStore {
-    /// The instance's table, for a resource of the host that the call passes to the guest.
+    /// Returns the instance's resource table, for passing a host resource to the guest.
     ///
     /// # Errors
     ///
-    /// When the pod runs on another member.
+    /// Fails if the pod runs on another member.
     pub fn table(&mut self) -> wasmtime::Result<&mut ResourceTable> {
         match self.0.data_mut() {
             guest if guest.is_stub() => {
@@ -49,14 +50,14 @@ impl AsContextMut for CallStore {
     }
 }
 
-/// The value that a [`Job`]'s closure has returned.
+/// The type-erased return value of a [`Job`]'s closure.
 pub type Output = Box<dyn Any + Send>;
 
 type Closure =
     dyn FnOnce(CallStore, Instance) -> BoxFuture<'static, wasmtime::Result<Output>> + Send;
 
-/// A call that has not begun. It has no type parameters, so an embedding program compiles the path
-/// of a call only once.
+/// A call that has not started yet. It has no type parameters, so an embedding program compiles the
+/// call machinery only once.
 pub struct Job(pub(crate) Box<Closure>);
 
 impl Job {

@@ -1,8 +1,8 @@
-//! Runs the calls of a library: a component that only exports functions.
+//! Runs calls to a library, which is a component that only exports functions.
 //!
-//! A call waits for one of the container's slots, and takes an idle instance or a new one. One task
-//! times the call, and after the first slice another runs the guest. So the timeout also holds
-//! while a host function blocks the guest's thread.
+//! A call waits for one of the container's slots, then takes an idle instance or creates one. One
+//! task times the call while, after the first time slice, another runs the guest. The timeout
+//! therefore fires even if a host function blocks the guest's thread.
 
 use std::fmt;
 use std::future::poll_fn;
@@ -33,49 +33,51 @@ use crate::memory::permits::{Instances, Permit};
 use crate::shared::Shared;
 use crate::wasi::panics::{self, Panicked};
 
-/// The most calls that one container runs at a time.
+/// The maximum number of concurrent calls in one container.
 const CALLS_AT_ONCE_MAX: u64 = 32;
-/// The most calls that one container has taken, running or waiting. It refuses further ones, which
-/// then try another pod.
+/// The maximum number of running and waiting calls in one container. Further calls are rejected and
+/// try another pod.
 const CALLS_MAX: u32 = 1_024;
-/// A dynamic call counts once more for each such number of bytes in its arguments.
+/// A dynamic call counts as one extra call toward [`CALLS_MAX`] for every this many bytes of
+/// arguments.
 const CALL_BYTES: usize = 32 << 10;
-/// The failed calls in a row that end a container.
+/// The number of consecutive failed calls that terminates a container.
 const FAILURES_MAX: u32 = 5;
-/// The growth in bytes at which the node renews an instance without a memory limit.
+/// How many bytes an instance without a memory limit may grow before the node replaces it.
 const GROWTH_MAX: u64 = 256 << 20;
-/// How long a pool keeps an idle instance beside its last one.
+/// How long a pool keeps an idle instance. The last instance is kept indefinitely.
 const POOLED_IDLE_MAX: Duration = Duration::from_secs(10);
-/// The least time for making the first instance. A short timeout of calls must not fail the start
-/// on a busy machine.
+/// The minimum time allowed for creating the first instance, so that a short call timeout does not
+/// fail startup on a busy machine.
 const START_MIN: Duration = Duration::from_secs(30);
 
-/// What became of a call at one container.
+/// The outcome of offering a call to one container.
 #[derive(Debug)]
 pub enum Attempt<T, R = ()> {
-    /// The call has ended.
+    /// The call finished, successfully or not.
     Ended(Result<T, CallError>),
-    /// The container has not begun the call, for this reason. Another pod may take it.
+    /// The container did not start the call, for the given reason. Another pod may take it.
     Refused(R, String),
 }
 
-/// The calls of one container.
+/// The state for running calls in one container.
 pub(crate) struct Library {
     settings: CallSettings,
     pub(crate) exports: Arc<Exports>,
     signature: OnceLock<Result<Signature, CallError>>,
-    /// A permit for each call that may run. The start adds them, and the end closes the semaphore.
+    /// One permit per call that may run. Startup adds the permits, and shutdown closes the
+    /// semaphore.
     slots: Semaphore,
-    /// A permit for each call that may be taken.
+    /// One permit per call that may be accepted, whether it runs or waits.
     taken: Arc<Semaphore>,
     instances: Instances,
-    /// The last one was used last.
+    /// Idle instances, ordered from least to most recently used.
     idle: Mutex<Vec<Live>>,
     has_spare: Notify,
-    /// The number of slots, among which the instances share the container's memory.
+    /// The number of slots. The container's memory limit is divided among them.
     at_once: AtomicU64,
     failures: AtomicU32,
-    /// A call has ended in a way that ends the container.
+    /// Set when a call fails in a way that terminates the container.
     fatal: watch::Sender<Option<Exit>>,
 }
 
@@ -87,13 +89,14 @@ impl fmt::Debug for Library {
     }
 }
 
-/// An instance.
+/// An instance of the library, with its store.
 struct Live {
     store: Arc<tokio::sync::Mutex<Store<Guest>>>,
     instance: Instance,
     code: Arc<Code>,
-    /// Its bytes of memory after its instantiation, and after its last call.
+    /// The bytes of memory that the instance held right after instantiation.
     first: u64,
+    /// The bytes of memory that the instance held after its last call.
     held: u64,
     used_at: Instant,
     /// An instance asks for its directories only once, but each later call may block on a file.
@@ -101,7 +104,7 @@ struct Live {
     _permit: Permit,
 }
 
-/// The instance of a call: an idle one, or the permit for a new one.
+/// What a call runs in: an idle instance, or a permit to create one.
 enum Start {
     Idle(Live),
     New(Permit),
@@ -112,12 +115,12 @@ enum Start {
 #[error("the call exceeded its time of {0:?}, which the annotation {name} sets", name = calls::TIMEOUT)]
 struct TimedOut(Duration);
 
-/// Marks an error of a dynamic call as the guest's.
+/// Marks an error in a dynamic call as coming from the guest.
 #[derive(Debug, thiserror::Error)]
 #[error("in the function {0}")]
 pub(crate) struct InFunction(pub(crate) String);
 
-/// The container ended during a call.
+/// The container was terminated during a call.
 #[derive(Debug, thiserror::Error)]
 #[error("the container was killed")]
 struct Killed;
@@ -157,8 +160,8 @@ impl Library {
         }
     }
 
-    /// Drops the spare instances of a pool when they have been idle. It sets no timer while there
-    /// is none.
+    /// Drops a pool's spare instances once they have been idle long enough. No timer runs while
+    /// there are no spares.
     async fn shrink(&self) -> Exit {
         loop {
             self.has_spare.notified().await;
@@ -175,8 +178,8 @@ impl Library {
         }
     }
 
-    /// Keeps an instance for the next call, unless it has used up half of the room that it had at
-    /// first.
+    /// Keeps an instance for the next call, unless it has used more than half of its initial memory
+    /// headroom.
     fn keep(&self, container: &Container, live: Option<Live>) {
         let Some(mut live) = live else { return };
         let share = container
@@ -189,7 +192,7 @@ impl Library {
         let is_worn = live.held.saturating_sub(live.first) > room;
         match self.settings.reuse {
             InstanceReuse::PerCall => return,
-            // A pool moves on to optimised code.
+            // Dropping instances of outdated code moves the pool over to the optimized code.
             InstanceReuse::Pooled
                 if is_worn || !Arc::ptr_eq(&live.code, &container.program.code()) =>
             {
@@ -212,8 +215,8 @@ impl Library {
         }
     }
 
-    /// Describes a failed call to its caller and in the log, and decides whether the container
-    /// ends.
+    /// Logs a failed call, decides whether it terminates the container, and returns the error for
+    /// the caller.
     fn failed(&self, container: &Container, error: &wasmtime::Error) -> CallError {
         if error.is::<Killed>() {
             return CallError::unknown(Killed);
@@ -239,7 +242,7 @@ impl Library {
             None => CallErrorKind::Invalid,
         };
         let is_trap = !matches!(kind, CallErrorKind::Invalid | CallErrorKind::ResultTooLarge);
-        // The cause comes first, because the bound may cut a long backtrace.
+        // Put the root cause first, because a long backtrace may be truncated.
         let outer = error
             .chain()
             .take(error.chain().count() - 1)
@@ -257,6 +260,8 @@ impl Library {
         if is_trap {
             container.report_trap(error);
         }
+        // Exceeding a per-call limit is not fatal by itself. Exceeding a container limit is, as are
+        // too many consecutive traps.
         let fatal = match (memory, container.account.charge_fuel(0)) {
             (Some(cause), _) if !matches!(cause, MemoryExceeded::Call { .. }) => {
                 Some(exit::out_of_memory(cause))
@@ -279,7 +284,8 @@ impl Library {
     }
 }
 
-/// Makes the first instance, and takes calls until the container is asked to end or a call ends it.
+/// Creates the first instance, then accepts calls until the container is asked to stop or a call
+/// fails fatally.
 pub(crate) async fn serve(
     shared: &Arc<Shared>,
     container: &Arc<Container>,
@@ -309,8 +315,8 @@ pub(crate) async fn serve(
                 return exit::of(&Err(error));
             }
         };
-        // The instances of concurrent calls must fit into the container's limit together, with room
-        // to grow.
+        // Limit concurrency so that all instances fit within the container's memory limit, with
+        // room to grow.
         let each = library
             .settings
             .memory
@@ -338,10 +344,12 @@ pub(crate) async fn serve(
     let mut exit = tokio::select! {
         biased;
         ending = asked(container, Ending::Interrupt) => if ending == Ending::Kill { exit::killed() } else { exit::code(0) },
+        // This code is a placeholder: the fatal exit replaces it below.
         _ = fatal.wait_for(Option::is_some) => exit::code(0),
         exit = serving => exit,
     };
-    // Waiting calls go to other pods, and running ones end within their time or with the kill.
+    // Closing the slots sends waiting calls to other pods. Then wait for the running calls, which
+    // finish, time out or are killed.
     library.slots.close();
     let _ = library.taken.acquire_many(CALLS_MAX).await;
     library.idle().clear();
@@ -351,7 +359,8 @@ pub(crate) async fn serve(
     library.fatal.borrow().clone().unwrap_or(exit)
 }
 
-/// Begins a call. Dropping the future withdraws a waiting call; a running one goes on to its end.
+/// Starts a call. Dropping the future cancels a call that is still waiting, but a running call
+/// continues to completion.
 pub(crate) fn call(
     shared: &Arc<Shared>,
     container: Arc<Container>,
@@ -405,8 +414,8 @@ impl<T> Drop for Running<T> {
     }
 }
 
-/// Runs a job within its time. After an error the instance is gone, because wasmtime locks a store
-/// in which anything has trapped.
+/// Runs a job with a timeout. An error discards the instance, because wasmtime locks a store in
+/// which anything has trapped.
 async fn run(
     shared: &Arc<Shared>,
     container: &Arc<Container>,
@@ -420,8 +429,8 @@ async fn run(
         Arc::clone(&container.account),
         shared.slicing.clone(),
     );
-    // Most calls end in their first slice, and so need no timer. A guest that may block its thread
-    // needs the timer from the start.
+    // Most calls finish in their first time slice, so poll once before paying for a task and a
+    // timer. A guest that may block its thread needs the timer from the start.
     if !container.account.may_block
         && let Poll::Ready(ended) = poll_fn(|cx| Poll::Ready(Pin::new(&mut guest).poll(cx))).await
     {
@@ -436,8 +445,8 @@ async fn run(
     }
 }
 
-/// Runs a job in an instance, which it makes if need be. Returns the instance unless the closure
-/// has kept its store.
+/// Runs a job in an instance, creating the instance if necessary. Returns the instance for reuse,
+/// unless the closure kept its store.
 async fn enter(
     shared: Arc<Shared>,
     container: Arc<Container>,
@@ -451,7 +460,8 @@ async fn enter(
         .unwrap_or_default();
     let mut live = match start {
         Start::Idle(live) => live,
-        // Boxed, so that a call with an idle instance has no room for a store.
+        // Boxed, so that the future of a call with an idle instance does not reserve space for a
+        // store.
         Start::New(permit) => Box::pin(instantiate(&shared, &container, settings, permit)).await?,
     };
     let Some(Job(closure)) = job else {
@@ -463,6 +473,7 @@ async fn enter(
     let mut store = Arc::clone(&live.store).lock_owned().await;
     refuel(&mut store, settings.fuel)?;
     let ended = closure(CallStore(store), live.instance).await;
+    // If the store is still locked, the closure kept it, and the instance cannot be reused.
     let Ok(mut store) = Arc::clone(&live.store).try_lock_owned() else {
         return Ok((None, ended?));
     };

@@ -1,5 +1,5 @@
-//! A component with the exports of a pod on another member. The bindings of `bindgen!` call only
-//! instances, so they need one here.
+//! A local stand-in for a component that runs on another member. The bindings from `bindgen!` can
+//! only call an instance, so a remote call needs one too.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -17,13 +17,13 @@ use super::value::{Invocation, Value};
 use crate::container::guest::Guest;
 use crate::wasi::panics;
 
-/// The most containers whose stub a process remembers. Beyond, it forgets all.
+/// The maximum number of containers whose stubs are cached. The cache is cleared when it is full.
 const STUBS_MAX: usize = 256;
 
-/// A pod, and the container that the caller has named in it.
+/// A pod, and the container name that the caller gave, if any.
 pub type StubKey = (Uid, Option<String>);
 
-/// The stubs of a process. Pods with the same exports share one.
+/// The process's cache of stubs. Pods with the same exports share a stub.
 #[derive(Debug, Default)]
 pub struct Stubs(Mutex<BTreeMap<StubKey, Arc<Stub>>>);
 
@@ -46,22 +46,21 @@ impl Stubs {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The stub of a container, if it was added.
+    /// Returns a container's cached stub.
     pub fn find(&self, key: &StubKey) -> Option<Arc<Stub>> {
         self.lock().get(key).cloned()
     }
 
-    /// Forgets a container's stub, because the container may have another image now.
+    /// Evicts a container's stub, for when the container may have changed its image.
     pub fn forget(&self, key: &StubKey) {
         self.lock().remove(key);
     }
 
-    /// Remembers the stub of a container, and compiles it unless another container has the same
-    /// exports.
+    /// Caches a container's stub, compiling it unless another container has the same exports.
     ///
     /// # Errors
     ///
-    /// When wasmtime refuses the stub.
+    /// Fails if wasmtime rejects the stub.
     pub async fn add(&self, key: StubKey, signature: Signature) -> Result<Arc<Stub>, CallError> {
         let known = self
             .lock()
@@ -94,8 +93,8 @@ impl Stub {
         config
             .cranelift_opt_level(OptLevel::None)
             .parallel_compilation(false);
-        // Each call maps a new memory, and the default of 4 GiB of address space would limit the
-        // concurrent calls.
+        // Each call maps a new memory, and the default reservation of 4 GiB of address space would
+        // limit the number of concurrent calls.
         config
             .memory_reservation(0)
             .memory_reservation_for_growth(1 << 20)
@@ -131,12 +130,12 @@ impl Stub {
         Ok(Self { signature, pre })
     }
 
-    /// Runs a typed call against a new instance. `send` carries the function that the closure calls
-    /// to the pod.
+    /// Runs a typed call against a new stub instance. When the closure calls a function, `send`
+    /// delivers that call to the pod.
     ///
     /// # Errors
     ///
-    /// The error of `send`, or else that of the closure.
+    /// Returns the error from `send` if it failed, and otherwise any error from the closure.
     pub async fn run<F>(
         &self,
         job: Job,
@@ -157,6 +156,7 @@ impl Stub {
         }));
         let carried = async {
             let Ok((invocation, reply)) = forwarded.await else {
+                // The closure dropped its store without calling a function.
                 return Ok(());
             };
             send(invocation)

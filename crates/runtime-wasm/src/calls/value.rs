@@ -1,5 +1,5 @@
-//! Component values in a form that serde can send. wasmtime's `Val` has no such form, and WAVE
-//! takes five bytes for each byte of a list.
+//! Serializable component values. wasmtime's `Val` does not support serde, and WAVE takes five
+//! bytes for each byte of a list.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -8,7 +8,7 @@ use wasmtime::component::{Type, Val};
 
 use super::error::CallError;
 
-/// The most levels of one value. wasmtime refuses deeper types.
+/// The maximum nesting depth of a value. wasmtime rejects deeper types.
 const DEPTH_MAX: usize = 100;
 
 /// A dynamic call.
@@ -16,14 +16,14 @@ const DEPTH_MAX: usize = 100;
 pub enum Invocation {
     /// A function's name and its arguments.
     Values(String, Vec<Value>),
-    /// Both as one text in WAVE. The result is a [`Value::String`] in WAVE.
+    /// The name and arguments as one WAVE string. The result is a WAVE-encoded [`Value::String`].
     Wave(String),
 }
 
-/// A call that a stub passes on, with the channel for its result.
+/// A call that a stub forwards, with the channel for its result.
 pub(crate) type Forwarded = (Invocation, oneshot::Sender<Option<Value>>);
 
-/// A component value without resources, streams and futures. The variants are those of `Val`.
+/// A component value that has no resources, streams or futures. The variants mirror those of `Val`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "wasmtime describes them")]
 pub enum Value {
@@ -52,7 +52,8 @@ pub enum Value {
     Flags(Vec<String>),
 }
 
-/// Converts the variants that are alike in both enums, and the others by the further arms.
+/// Converts the variants that are identical in both enums. The caller supplies match arms for the
+/// rest.
 macro_rules! convert {
     ($value:expr, $from:ident => $to:ident, $($arms:tt)*) => {
         convert!(@ $value, $from, $to, [Bool S8 U8 S16 U16 S32 U32 S64 U64 Float32 Float64 Char String Enum Flags], $($arms)*)
@@ -129,8 +130,8 @@ impl From<Value> for Val {
     }
 }
 
-/// Whether a value has a type. wasmtime finds a mismatch only inside the call, and then locks the
-/// instance.
+/// Returns whether a value matches a type. wasmtime detects a mismatch only during the call, and
+/// then locks the instance.
 pub(crate) fn fits(val: &Value, ty: &Type) -> bool {
     let payload = |val: &Option<Box<Value>>, ty: Option<Type>| match (val, ty) {
         (Some(val), Some(ty)) => fits(val, &ty),

@@ -1,14 +1,15 @@
-//! What the runtime reads from a binary before it compiles it.
+//! Inspects a Wasm binary before it is compiled.
 
 use wasmparser::{Parser, Payload};
 
-/// Whether a binary is a component: the layer in its header is 1, that of a core module is 0.
+/// Returns whether a binary is a component. The header's layer field is 1 for a component and 0 for
+/// a core module.
 pub(crate) fn is_component(binary: &[u8]) -> bool {
     binary.get(6..8) == Some(&[1, 0])
 }
 
-/// The bytes of all functions in a binary, up to its first fault. They predict the time to compile
-/// it; data and debug sections do not.
+/// Returns the total size of a binary's functions, up to the first parse error. This predicts
+/// compile time, which data and debug sections do not affect.
 pub(crate) fn code_size(binary: &[u8]) -> u64 {
     let size = |payload: Payload<'_>| match payload {
         Payload::CodeSectionStart { size, .. } => u64::from(size),

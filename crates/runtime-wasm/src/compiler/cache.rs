@@ -1,8 +1,9 @@
-//! A folder of machine code that runtimes without a state folder share, also across processes.
+//! A directory of machine code that is shared, even across processes, by runtimes that have no
+//! state directory.
 //!
-//! The runtime executes these files unchecked, so the folder must be private to this user. Each
-//! access goes through the handle that was checked, so another user cannot swap the folder. A file
-//! gets its name only when it is complete and synced.
+//! The runtime executes these files without validating them, so the directory must be private to
+//! this user. Every access goes through the handle that was checked, so another user cannot swap
+//! the directory. A file gets its final name only once it is complete and synced.
 
 use std::io::{self, Read as _, Write as _};
 use std::path::Path;
@@ -11,17 +12,18 @@ use std::time::{Duration, Instant, SystemTime};
 
 use cap_std::fs::{Dir, OpenOptions};
 
-/// The most files and bytes in the folder. Beyond either, a writer removes the files that were used
-/// least recently.
+/// The limits on the number of files and their total size. When either is exceeded, a writer
+/// removes the least recently used files.
 const CACHE_FILES_MAX: usize = 256;
 const CACHE_BYTES_MAX: u64 = 1 << 30;
-/// How long a compilation waits for another one of the same image, whose process may be suspended.
+/// How long to wait for another compilation of the same image. The wait is limited because the
+/// other process may be suspended.
 const LOCK_WAIT: Duration = Duration::from_mins(5);
 const LOCK_POLL: Duration = Duration::from_millis(10);
-/// The end of the name of each file that the cache may remove.
+/// The suffix of the cache's files. The cache never removes any other file.
 const SUFFIX: &str = ".coracle-code";
 
-/// The open folder.
+/// An open cache directory.
 #[derive(Debug)]
 pub(crate) struct CodeCache {
     dir: Dir,
@@ -30,7 +32,7 @@ pub(crate) struct CodeCache {
 }
 
 impl CodeCache {
-    /// Opens the folder, and creates it if needed. Fails if another user owns it or may enter it.
+    /// Opens the directory, creating it if needed. Fails if another user owns it or can access it.
     pub(crate) fn open(path: &Path) -> io::Result<Self> {
         Ok(Self {
             dir: open_private(path)?,
@@ -39,16 +41,17 @@ impl CodeCache {
         })
     }
 
-    /// The code under a key.
+    /// Reads the code stored under a key.
     pub(super) fn read(&self, key: &str) -> Option<Vec<u8>> {
         let mut file = self.dir.open(format!("{key}{SUFFIX}")).ok()?.into_std();
+        // `trim` evicts by modification time, so mark the file as recently used.
         let _ = file.set_modified(SystemTime::now());
         let mut code = Vec::new();
         file.read_to_end(&mut code).ok().map(|_| code)
     }
 
-    /// Waits for other compilations under this key. The lock only saves work: writers are safe
-    /// without it.
+    /// Waits for other compilations with this key. The lock only avoids duplicate work: writers are
+    /// safe without it.
     pub(super) fn lock(&self, key: &str) -> Option<Lock<'_>> {
         let name = format!("{key}.lock{SUFFIX}");
         let file = self
@@ -69,9 +72,10 @@ impl CodeCache {
         })
     }
 
-    /// Keeps code under a key, and makes room for it.
+    /// Stores code under a key, evicting old files to make room.
     pub(super) fn write(&self, key: &str, code: &[u8]) -> io::Result<()> {
         static NEXT: AtomicU64 = AtomicU64::new(0);
+        // Code that is larger than the whole cache is simply not cached.
         let Some(room) = self.bytes_max.checked_sub(code.len() as u64) else {
             return Ok(());
         };
@@ -95,8 +99,8 @@ impl CodeCache {
             })
     }
 
-    /// Keeps the newest files within the bounds. The leftovers of killed processes age like other
-    /// files.
+    /// Removes the oldest files until the cache is within the limits. Files left behind by killed
+    /// processes age out like any other.
     fn trim(&self, files_max: usize, bytes_max: u64) -> io::Result<()> {
         let mut files: Vec<_> = (self.dir.entries()?.flatten())
             .filter(|entry| entry.file_name().to_string_lossy().ends_with(SUFFIX))
@@ -110,7 +114,7 @@ impl CodeCache {
         for (newer, (_, size, name)) in files.into_iter().rev().enumerate() {
             bytes += size;
             if newer >= files_max || bytes > bytes_max {
-                // Another process may have been faster.
+                // Another process may have removed it already.
                 let _ = self.dir.remove_file(name);
             }
         }
@@ -118,7 +122,7 @@ impl CodeCache {
     }
 }
 
-/// The right to compile under a key. The end of the process releases it too.
+/// The lock on compiling one key. It is also released if the process exits.
 pub(super) struct Lock<'a> {
     dir: &'a Dir,
     name: String,
@@ -142,6 +146,7 @@ fn open_private(path: &Path) -> io::Result<Dir> {
         .mode(0o700)
         .create(path)?;
     let dir = Dir::open_ambient_dir(path, cap_std::ambient_authority())?;
+    // Check the open handle rather than the path, which could be swapped after the check.
     let metadata = dir.dir_metadata()?;
     if metadata.uid() != rustix::process::geteuid().as_raw() || metadata.mode() & 0o077 != 0 {
         return Err(io::Error::new(

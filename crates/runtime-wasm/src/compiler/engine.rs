@@ -18,38 +18,40 @@ use crate::wasi::interface::Interfaces;
 use crate::wasi::linker;
 use crate::wasi::offers::Calls;
 
-/// Core instances that one guest may consist of: a component of Rust's has four.
+/// The number of core instances budgeted per guest. A Rust component has four.
 const CORE_INSTANCES_EACH: u32 = 6;
-/// Tables that one guest may have.
+/// The number of tables that one guest may have.
 const TABLES_EACH: u32 = 4;
-/// The elements of one table. Go has one for each function, and a large program exceeds wasmtime's
-/// default of 20,000.
+/// The maximum number of elements in a table. Go uses one per function, so a large program exceeds
+/// wasmtime's default of 20,000.
 const TABLE_ELEMENTS_MAX: usize = 200_000;
-/// wasmtime's own bytes for one instance, which include 32 for each function in a table.
+/// The limit on wasmtime's own data for one instance, which includes 32 bytes per function in a
+/// table.
 const INSTANCE_BYTES_MAX: usize = 8 << 20;
-/// Heaps for garbage collected guests at one time. Each reserves address space whether it is used
-/// or not.
+/// The maximum number of heaps for garbage-collected guests. Each reserves address space whether or
+/// not it is used.
 const GC_HEAPS_MAX: u32 = 64;
-/// Memory of a pooled slot that is cleared by writing zeros instead of being given back to the
+/// How much of a pooled slot's memory is cleared by writing zeros rather than returned to the
 /// operating system.
 const KEEP_RESIDENT_BYTES: usize = 64 << 10;
-/// The room for host functions below a guest's deepest call, as wasmtime's defaults leave it.
+/// The stack space for host functions beyond a guest's deepest call. This matches wasmtime's
+/// defaults.
 const HOST_STACK_BYTES: usize = 1_536 << 10;
-/// Freed slots that keep their pages.
+/// The number of freed slots that keep their pages.
 const WARM_SLOTS: u32 = 32;
-/// The most instances when address space for the pool cannot be had.
+/// The maximum number of instances if the pool's address space cannot be reserved.
 const UNPOOLED_INSTANCES_MAX: u32 = 200;
 
-/// An engine with everything that guests may import.
+/// An engine, with linkers for everything that guests may import.
 pub(crate) struct Flavor {
     pub(crate) engine: Engine,
     /// The engine's settings without its pool, for an engine that only compiles.
     pub(crate) compiling: Config,
     pub(crate) modules: wasmtime::Linker<Guest>,
     pub(crate) components: wasmtime::component::Linker<Guest>,
-    /// The interfaces that guests may call. The linker may define further ones.
+    /// The interfaces that guests may call. The linker may define others too.
     pub(crate) offered: Vec<String>,
-    /// Tells compiled code of this engine from any other's.
+    /// Distinguishes this engine's compiled code from that of other engines.
     pub(crate) compatibility: String,
 }
 
@@ -61,12 +63,12 @@ impl fmt::Debug for Flavor {
     }
 }
 
-/// The engines. Each is made when it is first needed: reserving a pool takes milliseconds that a
-/// start need not wait for.
+/// The node's engines. Each is created on first use, because reserving a pool takes milliseconds
+/// that would delay startup.
 #[derive(Debug)]
 pub(crate) struct Engines {
     plain: OnceLock<Result<Arc<Flavor>, String>>,
-    /// For components that are at several calls at once.
+    /// For components that handle several calls at once.
     concurrent: OnceLock<Result<Arc<Flavor>, String>>,
     /// For containers that ask for fuel.
     metered: OnceLock<Result<Arc<Flavor>, String>>,
@@ -104,12 +106,12 @@ impl Engines {
         }
     }
 
-    /// The permits of instances, as many as there may be at one time.
+    /// Returns the permits that limit the number of live instances.
     pub(crate) fn instances(&self) -> Arc<Permits> {
         Arc::clone(&self.instances)
     }
 
-    /// The engine for such guests, or why wasmtime refuses this machine.
+    /// Returns the engine for this kind of guest. Fails if wasmtime cannot run on this machine.
     pub(crate) fn flavor(&self, metering: Metering, calls: Calls) -> Result<Arc<Flavor>, String> {
         let flavor = match (metering, calls) {
             (Metering::Off, Calls::Single) => &self.plain,
@@ -119,16 +121,16 @@ impl Engines {
         };
         self.once(flavor, || match metering {
             Metering::Off => self.start_pooled(calls),
-            // Not pooled: few ask for fuel, clusters under virtual time are small, and another pool
-            // would reserve as much address space again.
+            // These engines have no pool: few guests ask for fuel, clusters under virtual time are
+            // small, and another pool would reserve just as much address space again.
             Metering::On | Metering::Virtual => {
                 Flavor::new(None, metering, Calls::Concurrent, Strategy::Cranelift, self)
             }
         })
     }
 
-    /// The engine that compiles with Winch. It has no pool, because it makes instances only in
-    /// tests, or until the optimised code is ready.
+    /// Returns the engine that compiles with Winch. It has no pool, because it creates instances
+    /// only in tests or until the optimized code is ready.
     pub(crate) fn quick(&self, metering: Metering, calls: Calls) -> Result<Arc<Flavor>, String> {
         let (index, calls) = match metering {
             Metering::Off => (usize::from(calls == Calls::Concurrent), calls),
@@ -183,16 +185,16 @@ impl Flavor {
         config.strategy(compiler);
         let is_virtual = engines.slicing.is_by_fuel();
         if is_virtual || compiler == Strategy::Winch {
-            // A test waits for the compiler, and seldom for its guests. Beside Winch, Cranelift
-            // still compiles the trampolines. Only a native debugger reads unwind tables and
-            // symbols.
+            // Favor compile time: tests wait for the compiler, but seldom for their guests. The
+            // optimization level matters with Winch too, because Cranelift still compiles the
+            // trampolines. Only a native debugger reads unwind tables and symbols.
             config
                 .cranelift_opt_level(wasmtime::OptLevel::None)
                 .native_unwind_info(cfg!(windows))
                 .debug_symbols(false);
         }
-        // A single thread writes this table while the pod waits for quick code. Without it a trap
-        // still names its functions, but no offsets.
+        // The address map is written by a single thread while the pod waits for quick code. Without
+        // it, a trap still names its functions but has no offsets.
         config.generate_address_map(is_virtual || compiler != Strategy::Winch);
         if metering == Metering::Virtual {
             config.operator_cost(flat_costs());
@@ -205,14 +207,14 @@ impl Flavor {
         config
             .epoch_interruption(!is_virtual)
             .consume_fuel(metering != Metering::Off);
-        // A stack is address space until a guest goes deep. Without zeroing, a pooled stack would
-        // keep those pages after the guest's end.
+        // A stack takes only address space until a guest recurses deeply. Without zeroing, a pooled
+        // stack would keep those pages after the guest exits.
         config
             .max_wasm_stack(*stack_bytes)
             .async_stack_size(stack_bytes + HOST_STACK_BYTES)
             .async_stack_zeroing(true);
-        // The default depends on the features that an embedder's build enables.
-        // `docs/reference/guests/README.md` has the reasons for this one.
+        // The default collector depends on the features that an embedder's build enables.
+        // `docs/reference/guests/README.md` explains this choice.
         config.collector(Collector::DeferredReferenceCounting);
         let compiling = config.clone();
         if let Some(instances) = pool {
@@ -233,8 +235,8 @@ impl Flavor {
     }
 }
 
-/// Winch's costs of instructions, so that a seed gives the same run with both compilers. Winch has
-/// no garbage-collected arrays.
+/// Returns instruction costs that match Winch's, so that a seed gives the same run with both
+/// compilers. Winch has no garbage-collected arrays.
 fn flat_costs() -> OperatorCost {
     let variable = VariableOperatorCost {
         memory_copy_per_byte: 0,
@@ -269,13 +271,14 @@ fn pooling(instances: u32) -> PoolingAllocationConfig {
         .linear_memory_keep_resident(KEEP_RESIDENT_BYTES)
         .async_stack_keep_resident(KEEP_RESIDENT_BYTES)
         .table_keep_resident(KEEP_RESIDENT_BYTES)
-        // Linux from 6.7 on says which pages a guest wrote to: only these are cleared.
+        // Linux 6.7 and later report which pages a guest wrote, so only those need clearing.
         .pagemap_scan(Enabled::Auto);
     pool
 }
 
 fn compatibility(engine: &Engine) -> String {
-    // `DefaultHasher::new` has fixed keys; another compiler's hash only costs compiling once more.
+    // `DefaultHasher::new` has fixed keys. If another Rust version hashes differently, the only
+    // cost is one more compilation.
     let mut hasher = DefaultHasher::new();
     engine.precompile_compatibility_hash().hash(&mut hasher);
     format!("{:016x}", hasher.finish())

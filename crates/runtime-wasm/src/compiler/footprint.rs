@@ -1,24 +1,25 @@
 //! Estimates the peak memory of a compilation from the sizes in a binary.
 //!
-//! The factors come from measurements of a Python component, and of generated modules that stress
-//! one size each. They are no upper limit: a function that is crafted against the register
-//! allocator can need more.
+//! The factors were measured on a Python component and on generated modules that each stress one
+//! size. They are not an upper limit: a function crafted to defeat the register allocator can need
+//! more.
 
 use wasmparser::{Parser, Payload};
 
-/// The bytes of any compilation: an engine, and the stacks and heaps of its threads.
+/// The fixed cost of any compilation, in bytes: an engine, plus the stacks and heaps of its
+/// threads.
 const BASE: u64 = 8 << 20;
-/// The copies of an image's bytes while its code is linked: the image itself, and its data in the
-/// output and in the loaded code.
+/// How many copies of an image's bytes exist while its code is linked: the image itself, plus its
+/// data in the output and in the loaded code.
 const COPIES: u64 = 4;
 /// The bytes that either compiler keeps for each function, however small it is.
 const PER_FUNCTION: u64 = 7 << 10;
 
-/// The bytes of memory that one compiler needs for each unit of a program.
+/// The bytes of memory that a compiler needs per byte of code.
 struct Factors {
-    /// For each byte of all functions. The compiler holds their machine code until it links them.
+    /// Per byte of all functions, whose machine code the compiler holds until it links them.
     code: u64,
-    /// For each byte of the functions that the threads work on at one time.
+    /// Per byte of the functions that are being compiled at the same time.
     in_progress: u64,
 }
 
@@ -31,7 +32,7 @@ const CRANELIFT: Factors = Factors {
     in_progress: 350,
 };
 
-/// The bytes of memory to compile one image.
+/// The memory needed to compile one image, in bytes.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Footprint {
     /// With Winch.
@@ -41,8 +42,8 @@ pub(super) struct Footprint {
 }
 
 impl Footprint {
-    /// The estimate for a compilation on this many threads. It reads the binary up to its first
-    /// fault, as the compiler does.
+    /// Estimates a compilation on `threads` threads. Like the compiler, it stops reading the binary
+    /// at the first error.
     pub(super) fn of(binary: &[u8], threads: usize) -> Self {
         let mut functions = 0;
         let mut code = 0;
@@ -60,6 +61,7 @@ impl Footprint {
                 largest.sort_unstable();
             }
         }
+        // In the worst case, all of the largest functions are compiled at the same time.
         let in_progress: u64 = largest.iter().sum();
         let image = binary.len() as u64;
         let with = |factors: Factors| {

@@ -15,9 +15,9 @@ use crate::compiler::engine::Flavor;
 use crate::compiler::program::Compiled;
 use crate::cpu::priority;
 
-/// The bytes of an image that justify another thread.
+/// A compilation gets one more thread for every this many bytes of image.
 const BYTES_A_THREAD: usize = 32 << 10;
-/// How much kept code is read at once for its digest.
+/// The buffer size for computing the digest of stored code.
 const BUFFER_BYTES: usize = 256 << 10;
 
 /// The output of one compilation by this user, followed by its SHA-256 digest. wasmtime ignores
@@ -25,11 +25,11 @@ const BUFFER_BYTES: usize = 256 << 10;
 pub(super) struct MachineCode(Vec<u8>);
 
 impl MachineCode {
-    /// Compiles an image on threads of this niceness.
+    /// Compiles an image on threads with the given niceness.
     pub(super) fn compile(flavor: &Flavor, image: &[u8], niceness: i32) -> Result<Self, String> {
         let compile = || {
-            // An engine keeps its compiler's buffers, at the size of the largest function, for as
-            // long as it lives.
+            // Use a temporary engine, because an engine keeps its compiler's buffers, sized for the
+            // largest function, for as long as it lives.
             let engine = Engine::new(&flavor.compiling)?;
             if is_component(image) {
                 engine.precompile_component(image)
@@ -44,8 +44,8 @@ impl MachineCode {
         Ok(Self(code))
     }
 
-    /// Takes code that was read from a directory which only this user can write. Returns `None` if
-    /// it is damaged.
+    /// Verifies code that was read from a directory that only this user can write. Returns `None`
+    /// if it is corrupt.
     pub(super) fn verified(code: Vec<u8>) -> Option<Self> {
         let is_good = is_undamaged(code.as_slice(), code.len() as u64).ok()?;
         is_good.then_some(Self(code))
@@ -67,7 +67,7 @@ impl MachineCode {
 /// mapped, so only the pages in use take memory.
 pub(super) fn load_file(engine: &Engine, path: &Path) -> Result<Compiled, String> {
     let damaged = || "the file is damaged or of another version".to_owned();
-    // Windows neither replaces nor removes a mapped file, so the code is copied there.
+    // Windows cannot replace or remove a mapped file, so copy the code instead.
     if cfg!(windows) {
         let code = fs::read(path).ok().and_then(MachineCode::verified);
         return code.ok_or_else(damaged)?.load(engine);
@@ -79,7 +79,7 @@ pub(super) fn load_file(engine: &Engine, path: &Path) -> Result<Compiled, String
     deserialize(engine, Source::File(path))
 }
 
-/// Where verified machine code is.
+/// The location of verified machine code.
 #[derive(Clone, Copy)]
 enum Source<'a> {
     Memory(&'a [u8]),
@@ -93,9 +93,10 @@ fn deserialize(engine: &Engine, source: Source<'_>) -> Result<Compiled, String> 
     };
     let is_component = matches!(kind, Some(Precompiled::Component));
     #[expect(unsafe_code, reason = "wasmtime cannot check machine code")]
-    // SAFETY: the code is wasmtime's own output. It comes from `MachineCode::compile`, or has
-    // passed its checksum after a stay in a directory that only this user can write. Files there
-    // are replaced whole and never changed in place. wasmtime checks its own version and settings.
+    // SAFETY: the code is wasmtime's own output. It either comes from `MachineCode::compile`, or
+    // was read from a directory that only this user can write and has passed its checksum. Files
+    // there are replaced whole and never changed in place. wasmtime checks its own version and
+    // settings.
     let loaded = unsafe {
         match source {
             Source::Memory(code) if is_component => {
@@ -111,8 +112,8 @@ fn deserialize(engine: &Engine, source: Source<'_>) -> Result<Compiled, String> 
     loaded.map_err(|error| format!("the node cannot load the program: {error:#}"))
 }
 
-/// Whether kept code of this length ends with its own digest. Damaged machine code could do
-/// anything in the node's process.
+/// Returns whether `length` bytes of stored code end with their own digest. Corrupt machine code
+/// could do anything in the node's process.
 fn is_undamaged(code: impl Read, length: u64) -> io::Result<bool> {
     let mut code = BufReader::with_capacity(BUFFER_BYTES, code)
         .take(length.saturating_sub(SHA256_OUTPUT_LEN as u64));
@@ -127,16 +128,16 @@ fn is_undamaged(code: impl Read, length: u64) -> io::Result<bool> {
     Ok(found.finish().as_ref() == expected)
 }
 
-/// How many threads compile an image.
+/// Returns the number of threads to compile an image with.
 pub(super) fn threads_for(image: &[u8]) -> usize {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     cores.min(1 + image.len() / BYTES_A_THREAD)
 }
 
-/// Does the work in a pool whose threads end with it.
+/// Runs `work` in a temporary thread pool.
 ///
-/// In a shared pool a small image would wait for the functions of a large one. The allocator would
-/// also keep each thread's free memory.
+/// In a shared pool, a small image would wait behind the functions of a large one. The allocator
+/// would also hold on to each thread's free memory.
 pub(super) fn on_own_threads<T: Send>(
     threads: usize,
     niceness: i32,
@@ -150,7 +151,7 @@ pub(super) fn on_own_threads<T: Send>(
         .map_err(|error| format!("cannot start the compiler's threads: {error}"))
 }
 
-/// The sentence for an image that wasmtime refuses to compile.
+/// Builds the error message for an image that wasmtime refuses to compile.
 fn not_wasm(error: wasmtime::Error) -> String {
     format!("the image is not valid WebAssembly: {error:#}")
 }

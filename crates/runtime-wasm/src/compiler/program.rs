@@ -1,4 +1,4 @@
-//! A compiled image, joined with the interfaces that it imports.
+//! A compiled image, linked with the interfaces that it imports.
 
 use std::fmt;
 use std::sync::{Arc, PoisonError, RwLock};
@@ -22,9 +22,10 @@ pub(crate) enum Compiled {
 #[derive(Debug)]
 pub(crate) struct Program {
     code: RwLock<Arc<Code>>,
-    /// Whether it asks to be told of its termination: then it ends by itself.
+    /// Whether the program asks for the termination signal, and is therefore expected to exit by
+    /// itself.
     pub(crate) hears_termination: bool,
-    /// The interfaces that it needs an implementation of.
+    /// The interfaces that the program imports.
     pub(crate) imports: Vec<String>,
     /// The functions of a library.
     pub(crate) exports: Option<Arc<Exports>>,
@@ -52,15 +53,16 @@ impl Program {
         }))
     }
 
-    /// The code for a new instance. An instance takes its store and its entry from the same value,
-    /// because both belong to one engine.
+    /// Returns the code for a new instance. Take the instance's store and entry point from the same
+    /// returned value, because both must belong to one engine.
     pub(crate) fn code(&self) -> Arc<Code> {
         Arc::clone(&self.code.read().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Gives later instances other code of the same image. The old code is freed with its last
-    /// instance.
+    /// Switches future instances to other code for the same image. The old code is freed with its
+    /// last instance.
     pub(crate) fn replace(&self, code: Code) {
+        // Binding the old code drops it after the lock has been released.
         let _old = std::mem::replace(
             &mut *self.code.write().unwrap_or_else(PoisonError::into_inner),
             Arc::new(code),
@@ -71,9 +73,9 @@ impl Program {
 /// An image's code for one engine.
 pub(crate) struct Code {
     pub(crate) flavor: Arc<Flavor>,
-    /// The program joined with what it imports; or which import does not fit.
+    /// The program linked with its imports, or an error that names the mismatched import.
     pub(crate) linked: Result<Linked, String>,
-    /// The imports that trap.
+    /// The imports that have no implementation, and trap when called.
     pub(crate) missing: Vec<String>,
 }
 
@@ -104,7 +106,7 @@ impl Code {
         matches!(self.linked, Ok(Linked::Module(_)))
     }
 
-    /// `None`: the program is no service.
+    /// Returns the HTTP handler, or `None` if the program is not a service.
     pub(crate) fn handler(&self) -> Option<&Handler> {
         match &self.linked {
             Ok(Linked::Service { handler, .. }) => Some(handler),
@@ -112,8 +114,8 @@ impl Code {
         }
     }
 
-    /// The entry of a command or of a service's start. `None`: a library, or a service without one.
-    /// The error names an import that does not fit.
+    /// Returns the entry point of a command or of a service's startup code. Returns `None` for a
+    /// library, or for a service without startup code. The error names a mismatched import.
     pub(crate) fn entry(&self) -> Result<Option<Entry>, String> {
         Ok(match self.linked.clone()? {
             Linked::Module(pre) => Some(Entry::Module(pre)),
@@ -124,7 +126,7 @@ impl Code {
     }
 }
 
-/// Where an instance is entered.
+/// The entry point of an instance.
 pub(crate) enum Entry {
     Module(wasmtime::InstancePre<Guest>),
     Command(Command),
@@ -137,8 +139,7 @@ pub(crate) enum Linked {
     Module(wasmtime::InstancePre<Guest>),
     /// A component that exports `wasi:cli/run`.
     Command(Command),
-    /// A component that answers HTTP requests, and perhaps exports a `wasi:cli/run` that goes
-    /// first.
+    /// A component that handles HTTP requests. It may also export `wasi:cli/run`, which runs first.
     Service {
         handler: Handler,
         start: Option<Command>,
@@ -173,8 +174,8 @@ fn link_module(
     Ok(linked.map_err(|error| format!("{error:#}")))
 }
 
-/// Whether a component imports this function of an interface whose name starts so; toolchains leave
-/// out unused imports.
+/// Returns whether a component imports `function` from an interface whose name starts with
+/// `interface`. Toolchains omit unused imports, so this shows that the function is used.
 fn imports_function(
     engine: &Engine,
     component: &Component,
@@ -210,8 +211,8 @@ fn link_component(
     if command.is_none() && handler.is_none() && Exports::of(component).is_empty() {
         return Err("the component exports no `wasi:cli/run`, `wasi:http/incoming-handler`, `wasi:http/handler` or other function".to_owned());
     }
-    // Rust exports a binary's `main` as a `run` of 0.2, even where it is only a placeholder beside
-    // a handler of 0.3.
+    // Rust exports a binary's `main` as WASI 0.2's `run`, even when it is only a placeholder next
+    // to a 0.3 handler.
     let command = command.filter(|command| match (command, handler) {
         (Version::Wasi2, Some(Version::Wasi3)) => false,
         (Version::Wasi2, Some(Version::Wasi2)) => !has_placeholder_main(component),
@@ -250,8 +251,8 @@ fn link_component(
     Ok(link().map_err(|error| format!("{error:#}")))
 }
 
-/// Whether `main` is the one that `#[wstd::http_server]` writes, which only panics. Only its
-/// message tells it from a real start that fails.
+/// Returns whether `main` is the placeholder that `#[wstd::http_server]` generates, which only
+/// panics. Its message is the only way to tell it from real startup code that fails.
 fn has_placeholder_main(component: &Component) -> bool {
     const MESSAGE: &[u8] = b"HTTP server components should be run with `handle` rather than `run`";
     let has_message = |image: Vec<u8>| {
@@ -262,7 +263,7 @@ fn has_placeholder_main(component: &Component) -> bool {
     component.serialize().is_ok_and(has_message)
 }
 
-/// Which WASI a component is built for.
+/// The WASI version that a component is built for.
 #[derive(Clone, Copy, Debug)]
 enum Version {
     Wasi2,

@@ -5,23 +5,24 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::oneshot;
 
-/// Permits for a fixed number of jobs. Each image has at most one waiting job for each engine.
+/// Hands out permits to a fixed number of jobs at a time. Each image has at most one waiting job
+/// per engine.
 #[derive(Clone, Debug)]
 pub(super) struct Queue(Arc<Mutex<State>>);
 
 #[derive(Debug)]
 struct State {
     free: usize,
-    /// The cost of all jobs that were admitted after a wait. A job's rank is this sum at its
-    /// arrival plus its own cost. So later jobs overtake it only until they have cost as much as it
-    /// does.
+    /// The total cost of all jobs that were admitted after waiting. A job's rank is this total at
+    /// its arrival plus its own cost. Later jobs can therefore overtake it only until their
+    /// combined cost reaches its own.
     admitted: u64,
     arrivals: u64,
-    /// The cost of each job, by rank and arrival.
+    /// The waiting jobs and their costs, ordered by rank and then by arrival.
     waiting: BTreeMap<(u64, u64), (u64, oneshot::Sender<Permit>)>,
 }
 
-/// The right to run one job. Dropping it admits the next.
+/// Permission to run one job. Dropping it admits the next job.
 #[derive(Debug)]
 pub(super) struct Permit(Option<Queue>);
 
@@ -41,6 +42,7 @@ impl Queue {
         let mut state = self.lock();
         if state.free > 0 {
             state.free -= 1;
+            // Unlock before sending, because a permit locks the queue when it is dropped.
             drop(state);
             let _ = sender.send(Permit(Some(self.clone())));
         } else {
@@ -55,7 +57,7 @@ impl Queue {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes the next job out, or frees a permit if no job waits.
+    /// Removes the next job from the queue, or frees a permit if no job is waiting.
     fn pop(&self) -> Option<oneshot::Sender<Permit>> {
         let mut state = self.lock();
         let Some((_, (cost, job))) = state.waiting.pop_first() else {
@@ -73,6 +75,8 @@ impl Drop for Permit {
         while let Some(job) = queue.pop() {
             match job.send(Self(Some(queue.clone()))) {
                 Ok(()) => return,
+                // This job has left the queue. Disarm its permit, so that dropping it does not
+                // recurse.
                 Err(mut unwanted) => unwanted.0 = None,
             }
         }

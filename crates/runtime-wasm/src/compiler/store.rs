@@ -1,4 +1,4 @@
-//! Keeps machine code between runs, so that an image is compiled only once.
+//! Stores machine code between runs, so that an image is compiled only once.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -9,16 +9,16 @@ use super::engine::Flavor;
 use super::machine_code::{self, MachineCode};
 use super::program::Compiled;
 
-/// The end of a file's name in the state directory.
+/// The suffix of code files in the state directory.
 const SUFFIX: &str = ".cwasm";
 
 /// Where a runtime keeps machine code.
 ///
-/// Its methods name a program by its image's digest, which has a suffix if an application format
-/// has converted the program.
+/// A program is identified by its image's digest, plus a suffix if an application format converted
+/// it.
 #[derive(Debug)]
 pub(super) enum CodeStore {
-    /// In the runtime's own state directory. The code goes when its image goes.
+    /// In the runtime's own state directory. The code is deleted along with its image.
     Directory(PathBuf),
     /// In a cache that runtimes without a state directory share.
     Cache(CodeCache),
@@ -27,7 +27,8 @@ pub(super) enum CodeStore {
 }
 
 impl CodeStore {
-    /// Prefers the state directory to the cache. A cache that cannot be used is only logged.
+    /// Prefers the state directory to the cache. If the cache is unusable, this logs a warning and
+    /// stores nothing.
     pub(super) fn new(dir: Option<PathBuf>, cache: Option<&Path>) -> Self {
         match (dir, cache) {
             (Some(dir), _) => Self::Directory(dir),
@@ -72,7 +73,7 @@ impl CodeStore {
         }
     }
 
-    /// Compiles a program, keeps the code and loads it. A failure to keep it is only logged.
+    /// Compiles a program, stores the code and loads it. A failure to store it is only logged.
     ///
     /// Callers that share a cache wait for a single compilation, even across processes.
     pub(super) fn compile(
@@ -92,6 +93,7 @@ impl CodeStore {
             }
             Self::Cache(cache) => {
                 let _lock = cache.lock(&key);
+                // Another caller may have compiled the program while this one waited for the lock.
                 if let Some(compiled) = self.load(flavor, program) {
                     return Ok(compiled);
                 }
@@ -133,10 +135,10 @@ impl CodeStore {
     }
 }
 
-/// The name of a program's code for an engine.
+/// Returns the key of a program's code for an engine.
 ///
-/// wasmtime loads code of another patch release, which may lack a fix of the compiler. But its
-/// compatibility hash covers the full version, so such code has a different key.
+/// wasmtime would load code from another patch release, which may lack a compiler fix. However, its
+/// compatibility hash covers the full version, so such code gets a different key.
 fn key(flavor: &Flavor, program: &str) -> String {
     format!(
         "{}-{}",
@@ -146,7 +148,7 @@ fn key(flavor: &Flavor, program: &str) -> String {
 }
 
 fn write_file(path: &Path, code: &MachineCode) {
-    // Two compilations of one image would share their temporary file.
+    // Serialize writes, because two compilations of one image would use the same temporary file.
     static WRITING: Mutex<()> = Mutex::new(());
     let _writing = WRITING.lock().unwrap_or_else(PoisonError::into_inner);
     if let Err(error) = coracle_disk::write_file(path, code.as_bytes()) {

@@ -24,7 +24,7 @@ fn compiler(dir: &tempfile::TempDir) -> Arc<Compiler> {
     ))
 }
 
-/// An image with so many bytes of code that compile in no time, and further fields.
+/// Builds an image with `cost` bytes of code that compiles instantly, plus any extra `fields`.
 fn image(compiler: &Compiler, cost: u64, fields: &str) -> Image {
     let filler = "f64.const 0 drop ".repeat(cost.div_ceil(10) as usize);
     let text = format!(r#"(module {fields} (func (export "_start") return {filler}))"#);

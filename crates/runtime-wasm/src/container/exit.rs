@@ -1,9 +1,9 @@
-//! How guests end, in the terms of containers.
+//! Maps the ways in which a guest can stop to container exit codes.
 //!
-//! A program's exit code is its own. Other ends have the codes that container runtimes report, 128
-//! and the number of a signal. A trap is 134 (SIGABRT), an interrupted guest 130, a stopped one
-//! 143, a killed one 137. A guest that exceeded its memory is `OOMKilled` and one that used up its
-//! instructions `FuelExhausted`, both 137.
+//! A program that exits keeps its own code. Otherwise the code is 128 plus a signal number, as
+//! container runtimes report it: 134 (SIGABRT) for a trap, 130 for an interrupted guest, 143 for a
+//! stopped one and 137 for a killed one. A guest that exceeds its memory limit is `OOMKilled`, and
+//! one that runs out of fuel is `FuelExhausted`. Both have code 137.
 
 use std::fmt::Write as _;
 
@@ -17,15 +17,15 @@ use crate::cpu::account::FuelExhausted;
 use crate::memory::MemoryExceeded;
 use crate::wasi::sockets::wasi1;
 
-/// 128 and SIGABRT.
+/// 128 + SIGABRT.
 pub(crate) const TRAPPED: i32 = 134;
-/// 128 and SIGKILL.
+/// 128 + SIGKILL.
 const KILLED: i32 = Exit::KILLED;
-/// 128 and SIGINT.
+/// 128 + SIGINT.
 const INTERRUPTED: i32 = 130;
-/// 128 and SIGTERM: WASI has no signals, so a guest cannot handle this one and ends.
+/// 128 + SIGTERM. WASI has no signals, so a guest cannot handle this one and is terminated.
 const TERMINATED: i32 = Exit::TERMINATED;
-/// The most bytes of a message: the bound that the kubelet has for a termination message.
+/// The maximum size of a termination message in bytes, as in the kubelet.
 const MESSAGE_MAX: usize = 4_096;
 
 /// A component failed through an interface that carries no exit status.
@@ -33,7 +33,7 @@ const MESSAGE_MAX: usize = 4_096;
 #[error("the program reported a failure")]
 pub(crate) struct Failure;
 
-/// Links `proc_exit`. wasmtime's own would turn a status from 126 on into a trap.
+/// Links `proc_exit`. wasmtime's version would turn a status of 126 or more into a trap.
 pub(crate) fn add_wasi1_to_linker(linker: &mut wasmtime::Linker<Guest>) -> wasmtime::Result<()> {
     // The exit code is the lowest eight bits, as in POSIX. So `exit(-1)` is 255.
     let proc_exit =
@@ -42,7 +42,8 @@ pub(crate) fn add_wasi1_to_linker(linker: &mut wasmtime::Linker<Guest>) -> wasmt
     Ok(())
 }
 
-/// `exit` of `wasi:cli/exit`. wasmtime's version cannot be told from `exit-with-code(1)`.
+/// Implements `exit` of `wasi:cli/exit`. With wasmtime's version, a failure is indistinguishable
+/// from `exit-with-code(1)`.
 pub(crate) fn without_code(status: Result<(), ()>) -> wasmtime::Result<()> {
     Err(if status.is_ok() {
         I32Exit(0).into()
@@ -51,7 +52,7 @@ pub(crate) fn without_code(status: Result<(), ()>) -> wasmtime::Result<()> {
     })
 }
 
-/// The end of a guest that ended by itself, by a trap or by a limit.
+/// Returns the exit of a guest that finished, trapped or hit a limit.
 pub(crate) fn of(result: &wasmtime::Result<()>) -> Exit {
     match result {
         Ok(()) => code(0),
@@ -62,12 +63,12 @@ pub(crate) fn of(result: &wasmtime::Result<()>) -> Exit {
     }
 }
 
-/// Whether the guest's log needs an explanation: an exit code of the guest's own needs none.
+/// Returns whether an error needs explaining in the guest's log. A deliberate exit does not.
 pub(crate) fn is_unexplained(error: &wasmtime::Error) -> bool {
     !error.is::<I32Exit>() && !error.is::<Failure>()
 }
 
-/// The end of a guest that was asked to end and did not hear it.
+/// Returns the exit of a guest that was terminated because it did not handle a request to stop.
 pub(crate) fn asked_for(ending: Ending) -> Exit {
     match ending {
         Ending::No => code(0),
@@ -77,12 +78,12 @@ pub(crate) fn asked_for(ending: Ending) -> Exit {
     }
 }
 
-/// The end of a guest that a limit or a trap ended.
+/// Returns the exit of a guest that hit a limit or trapped.
 fn of_failure(error: &wasmtime::Error) -> Exit {
     over_a_limit(error).unwrap_or_else(|| trapped(&error.root_cause().to_string()))
 }
 
-/// The end of a guest that trapped for this reason.
+/// Returns the exit of a guest that trapped with this message.
 pub(crate) fn trapped(message: &str) -> Exit {
     Exit {
         message: Some(bounded(message)),
@@ -90,7 +91,7 @@ pub(crate) fn trapped(message: &str) -> Exit {
     }
 }
 
-/// The end of a guest that exceeded one of its limits. `None`: the error has another cause.
+/// Returns the exit of a guest that exceeded a limit, or `None` if the error has another cause.
 pub(crate) fn over_a_limit(error: &wasmtime::Error) -> Option<Exit> {
     if let Some(exceeded) = MemoryExceeded::of(error) {
         return Some(out_of_memory(exceeded));
@@ -102,15 +103,14 @@ pub(crate) fn over_a_limit(error: &wasmtime::Error) -> Option<Exit> {
         .then(|| limited("FuelExhausted", "all units of fuel are used"))
 }
 
-/// The end of a guest that a memory limit ended.
 pub(crate) fn out_of_memory(cause: MemoryExceeded) -> Exit {
     limited("OOMKilled", &cause.to_string())
 }
 
-/// The text for a guest's log about its trap: the place in the guest, and the causes.
+/// Formats a trap for the guest's log, with its location in the guest and its causes.
 ///
-/// The debug form of the error would add the stack of this process where the environment asks for
-/// backtraces.
+/// This avoids the error's `Debug` format, which would include the host's stack if the environment
+/// enables backtraces.
 pub(crate) fn explanation(error: &wasmtime::Error) -> String {
     let mut text = error.to_string();
     for (depth, cause) in error.chain().skip(1).enumerate() {
@@ -130,17 +130,15 @@ pub(crate) fn explanation(error: &wasmtime::Error) -> String {
     text
 }
 
-/// The end of a killed guest.
 pub(crate) fn killed() -> Exit {
     code(KILLED)
 }
 
-/// The end of a guest that exited with this code.
 pub(crate) fn code(code: i32) -> Exit {
     Exit::of(code)
 }
 
-/// The end of a guest that the runtime could not run; the message says why.
+/// Returns the exit of a guest that the runtime could not run.
 pub(crate) fn failed(message: &str) -> Exit {
     Exit {
         message: Some(bounded(message)),
@@ -148,7 +146,7 @@ pub(crate) fn failed(message: &str) -> Exit {
     }
 }
 
-/// The end of a guest that the runtime killed for this reason.
+/// Returns the exit of a guest that the runtime killed for exceeding a limit.
 fn limited(reason: &str, message: &str) -> Exit {
     Exit {
         reason: Some(reason.to_owned()),
@@ -157,7 +155,7 @@ fn limited(reason: &str, message: &str) -> Exit {
     }
 }
 
-/// At most [`MESSAGE_MAX`] bytes of a text, cut between characters.
+/// Truncates a string to at most [`MESSAGE_MAX`] bytes, at a character boundary.
 pub(crate) fn bounded(text: &str) -> String {
     text[..text.floor_char_boundary(MESSAGE_MAX)].to_owned()
 }

@@ -35,11 +35,11 @@ pub struct Guest(Kind);
 )]
 enum Kind {
     Pod(PodGuest),
-    /// The instance of a stub, with the channel for its one call.
+    /// An instance of a stub, with the channel for its single call.
     Stub(Option<oneshot::Sender<Forwarded>>),
 }
 
-/// Why the host functions of pods never get a stub.
+/// The reason why a pod's host functions never see a stub.
 const ONLY_PODS: &str = "a stub imports only its own functions";
 
 #[doc(hidden)]
@@ -100,7 +100,7 @@ impl fmt::Debug for States {
 /// The state of an instance in a pod.
 #[expect(missing_debug_implementations, reason = "other crates cannot name it")]
 pub struct PodGuest {
-    /// WASI 0.1's context, which carries that of 0.2.
+    /// The WASI 0.1 context, which wraps the WASI 0.2 context.
     pub(crate) wasi: WasiP1Ctx,
     http: WasiHttpCtx,
     pub(crate) surroundings: Arc<Surroundings>,
@@ -109,11 +109,11 @@ pub struct PodGuest {
     pub(crate) descriptors: Descriptors,
     /// The files and directories of a core module.
     pub(crate) module_files: ModuleFiles,
-    /// The meters of a component's descriptors, by their index in the table. An entry stays until a
-    /// new descriptor has its index.
+    /// The meters of a component's descriptors, keyed by table index. An entry stays until a new
+    /// descriptor reuses its index.
     pub(crate) meters: BTreeMap<u32, Metered>,
     pub(crate) memory: Limiter,
-    /// `None`: the program imports only WASI's core.
+    /// `None` if the program imports only core WASI.
     pub(crate) states: Option<Arc<States>>,
     account: Arc<Account>,
     /// The remaining fuel at the last check.
@@ -159,7 +159,7 @@ impl Guest {
         matches!(self.0, Kind::Stub(_))
     }
 
-    /// The channel of a stub, for its first call.
+    /// Takes a stub's channel. Only the first call gets it.
     pub(crate) fn take_forward(&mut self) -> Option<oneshot::Sender<Forwarded>> {
         if let Kind::Stub(forward) = &mut self.0 {
             forward.take()
@@ -168,8 +168,8 @@ impl Guest {
         }
     }
 
-    /// Aborts the unfinished HTTP bodies of WASI 0.2. If they were only dropped with the store,
-    /// wasmtime would end them as complete.
+    /// Aborts any unfinished WASI 0.2 HTTP bodies. If they were simply dropped with the store,
+    /// wasmtime would treat them as complete.
     pub(crate) fn abort_bodies(&mut self) {
         for body in self
             .wasi
@@ -178,12 +178,13 @@ impl Guest {
             .iter_mut()
             .filter_map(|entry| entry.downcast_mut::<HostOutgoingBody>())
         {
+            // `abort` consumes the body, so swap a dummy into the table.
             let (unused, _) = HostOutgoingBody::new(StreamContext::Response, None, 1, 1);
             std::mem::replace(body, unused).abort();
         }
     }
 
-    /// Its sockets, on the network of its pod.
+    /// Returns the guest's sockets on its pod's network.
     pub(crate) fn sockets(&mut self) -> Sockets<'_> {
         let PodGuest { wasi, network, .. } = &mut **self;
         Sockets {
@@ -193,8 +194,8 @@ impl Guest {
     }
 }
 
-/// Charges the instructions since the last look. Running code keeps its count in a register; this
-/// reading is only as exact as the account's interval.
+/// Charges the fuel used since the last check. Running code keeps its count in a register, so the
+/// reading is accurate only to within the account's fuel interval.
 pub(crate) fn charge_fuel(mut context: StoreContextMut<'_, Guest>) -> wasmtime::Result<()> {
     if !context.data().account.has_tank() {
         return Ok(());
@@ -210,8 +211,8 @@ pub(crate) fn charge_fuel(mut context: StoreContextMut<'_, Guest>) -> wasmtime::
     Ok(())
 }
 
-/// Gives an instance the container's remaining fuel, or `most` if that is less. The instance has
-/// charged what it has used.
+/// Gives an instance the container's remaining fuel, capped at `most`. The instance's earlier use
+/// must already have been charged.
 pub(crate) fn refuel(store: &mut Store<Guest>, most: Option<u64>) -> wasmtime::Result<()> {
     if store.data().account.has_tank() {
         let tank = store
@@ -225,7 +226,7 @@ pub(crate) fn refuel(store: &mut Store<Guest>, most: Option<u64>) -> wasmtime::R
     Ok(())
 }
 
-/// Charges the instructions of an instance's end.
+/// Charges the fuel that an instance used between the last check and its exit.
 pub(crate) fn charge_last_fuel(store: &Store<Guest>) {
     let guest = store.data();
     if guest.account.has_tank() {

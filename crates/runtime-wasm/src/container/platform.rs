@@ -33,19 +33,19 @@ pub(crate) struct Platform {
     pub(crate) host: Arc<dyn RuntimeHost>,
     /// The container's log, even if an instance has other streams.
     pub(crate) log: Log,
-    /// The request to end the container.
+    /// The strongest termination request so far.
     pub(crate) ending: watch::Sender<Ending>,
     /// The hosts that its guests may call.
     pub(crate) hosts: HostFilter,
-    /// The client of its outgoing requests, from the first one on.
+    /// The client for outgoing requests, created on first use.
     pub(crate) http: OnceLock<HttpClient>,
     /// The last readiness report and its time. A guest counts as ready before its first report.
     readiness: Mutex<(bool, Option<Instant>)>,
-    /// The ports on which its clients expect it, and whether it was told that it listens on one of
-    /// them.
+    /// The ports that the container's spec declares.
     ports: Vec<u16>,
+    /// Whether the agent has been told that the container is listening.
     listens: AtomicBool,
-    /// Whether the log has named a disk limit.
+    /// Whether hitting a disk limit has already been logged.
     has_met_disk_limit: AtomicBool,
 }
 
@@ -58,8 +58,8 @@ impl fmt::Debug for Platform {
 }
 
 impl Platform {
-    /// For a new container, or for one of its components with the container's `ending`. The error
-    /// names a malformed annotation.
+    /// Creates the shared state for a container, or for one of its components, which shares the
+    /// container's `ending`. Fails if an annotation is malformed.
     pub(crate) fn new(
         host: &Arc<dyn RuntimeHost>,
         spec: &ContainerSpec,
@@ -87,8 +87,8 @@ impl Platform {
         })
     }
 
-    /// Names the limit in the log when one first fails a guest's call. The guest itself learns only
-    /// that the disk is full.
+    /// Logs the first time that a disk limit fails a guest's call. The guest itself sees only that
+    /// the disk is full.
     pub(crate) fn report_disk_limit(&self, error: &io::Error) {
         if let Some(full) = error
             .get_ref()
@@ -99,15 +99,15 @@ impl Platform {
         }
     }
 
-    /// A guest listens on a port: the first that its container's spec names makes the container
-    /// ready where no probe does.
+    /// Records that a guest is listening on a port. Without a readiness probe, the container
+    /// becomes ready at the first port that its spec declares.
     pub(crate) fn listens_on(&self, port: u16) {
         if self.ports.contains(&port) {
             self.serves();
         }
     }
 
-    /// Clients of the container are served from now on.
+    /// Tells the agent, once, that the container is serving clients.
     pub(crate) fn serves(&self) {
         if !self.listens.swap(true, Ordering::Relaxed) {
             self.host.event(RuntimeEvent::Listening {
@@ -116,8 +116,8 @@ impl Platform {
         }
     }
 
-    /// Keeps the container unready during `start`, however long that takes. Afterwards the guest's
-    /// own last report holds.
+    /// Keeps the container unready while `start` runs, however long that takes. Afterwards the
+    /// guest's own last report applies.
     pub(crate) async fn unready_during<T, E>(
         &self,
         start: impl Future<Output = Result<T, E>>,
@@ -137,9 +137,10 @@ impl Platform {
     }
 }
 
-/// A WebAssembly container, as the implementation of an interface sees it. Clones are cheap.
+/// A handle to a WebAssembly container, for use by the implementation of an interface. It is cheap
+/// to clone.
 ///
-/// The metadata is that of the container's creation.
+/// The metadata is a snapshot from when the container was created.
 #[derive(Clone, Debug)]
 pub struct ContainerHandle(Arc<Handle>);
 
@@ -197,7 +198,7 @@ impl ContainerHandle {
         &self.0.pod
     }
 
-    /// The pod's uid.
+    /// The pod's UID.
     pub fn pod_uid(&self) -> &coracle_api::Uid {
         &self.0.platform.container.pod
     }
@@ -212,8 +213,8 @@ impl ContainerHandle {
         &self.0.metadata.node
     }
 
-    /// The name of the pod's ServiceAccount. With the namespace it is the caller's identity; a
-    /// pod's author chooses labels freely.
+    /// The name of the pod's ServiceAccount. Use this and the namespace to identify the caller. Do
+    /// not rely on labels, which a pod's author can choose freely.
     pub fn service_account(&self) -> &str {
         &self.0.service_account
     }
@@ -238,16 +239,16 @@ impl ContainerHandle {
             .map(|component| component.name.as_str())
     }
 
-    /// The container's environment in its order, with the values of ConfigMaps and Secrets. A
-    /// [component](Self::component) has only its variables.
+    /// The container's environment variables in order, including values from ConfigMaps and
+    /// Secrets. A [component](Self::component) has only its own variables.
     pub fn env(&self) -> &[(String, String)] {
         &self.0.env
     }
 
-    /// Calls one of the pod's buckets, with the rights and bounds of `wasi:keyvalue`. The empty
-    /// name means `default`.
+    /// Performs an operation on one of the pod's buckets, with the same permissions and limits as
+    /// `wasi:keyvalue`. An empty name means `default`.
     ///
-    /// A [component](Self::component) reaches only the buckets that its application gives it.
+    /// A [component](Self::component) can access only the buckets that its application grants it.
     pub fn key_value(&self, bucket: &str, call: KeyValueCall) -> KeyValueAnswering {
         let name = if bucket.is_empty() { "default" } else { bucket };
         if self
@@ -263,20 +264,20 @@ impl ContainerHandle {
         self.0.platform.host.key_value(self.pod_uid(), bucket, call)
     }
 
-    /// Writes a line to the container's log. It waits while an attached client reads nothing.
+    /// Writes a line to the container's log. This waits if an attached client has stopped reading.
     pub async fn log(&self, line: &str) {
         self.0.platform.log.writable().await;
         self.0.platform.log.line(line);
     }
 
-    /// Whether the container was asked to end, or has ended.
+    /// Returns whether the container has been asked to terminate, or has exited.
     pub fn is_terminating(&self) -> bool {
         *self.0.platform.ending.borrow() >= Ending::Interrupt
     }
 
     /// Waits until [`Self::is_terminating`] is true.
     pub async fn terminating(&self) {
-        // This handle keeps the sender.
+        // This cannot fail, because the handle keeps the sender alive.
         let _ = self
             .0
             .platform
@@ -286,13 +287,14 @@ impl ContainerHandle {
             .await;
     }
 
-    /// Says whether the container is ready, in addition to its probes. A change waits until 100 ms
-    /// after the last one.
+    /// Reports whether the container is ready, in addition to its probes. A change is delayed until
+    /// at least 100 ms after the previous one.
     pub async fn set_ready(&self, ready: bool) {
         let mut said = self.0.platform.readiness.lock().await;
         if said.0 == ready {
             return;
         }
+        // The lock is held while sleeping, so concurrent reports are also spaced out.
         if let Some(at) = said.1 {
             tokio::time::sleep_until(at + READINESS_INTERVAL).await;
         }

@@ -1,22 +1,23 @@
-//! The request to end a container.
+//! Requests to terminate a container.
 
 use tokio::sync::watch;
 
-/// The request to end a container. It only escalates.
+/// A request to terminate a container, ordered from weakest to strongest. A request can only
+/// escalate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Ending {
-    /// To run on.
+    /// Keep running.
     No,
-    /// End as by Ctrl-C at the terminal.
+    /// Exit as if Ctrl-C was pressed in the terminal.
     Interrupt,
-    /// Finish the current work and end.
+    /// Finish the current work, then exit.
     Stop,
-    /// To end now.
+    /// Exit immediately.
     Kill,
 }
 
 impl Ending {
-    /// Asks for it; a weaker wish than an earlier one changes nothing.
+    /// Sends this request, unless an equal or stronger one has already been sent.
     pub(crate) fn ask(self, of: &watch::Sender<Self>) {
         of.send_if_modified(|current| {
             let stronger = self > *current;

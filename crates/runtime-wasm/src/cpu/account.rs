@@ -1,7 +1,7 @@
 //! The limits and usage of one container: CPU time, memory, instructions.
 //!
-//! Every instance of a container (one for a command, one a request for a service) draws on the same
-//! account.
+//! All instances of a container draw on the same account, whether that is a command's single
+//! instance or a service's one per request.
 
 mod bucket;
 mod quota;
@@ -19,18 +19,19 @@ use crate::cpu::slices::Slicing;
 use crate::cpu::virtual_core::{SLICE_FUEL_MAX, core_time};
 use crate::memory::{MemoryAccount, NodeMemory, PodMemory};
 
-/// The period over which CPU and fuel quotas are kept. It is short enough that a limited service
-/// answers evenly, and long enough that an epoch tick is a small part of it.
+/// The period over which CPU and fuel quotas are enforced. It is short enough that a throttled
+/// service responds evenly, and long enough that an epoch tick is a small part of it.
 const PERIOD: Duration = Duration::from_millis(50);
-/// Instructions after which a guest's count is brought up to date, where no rate asks for more
-/// often.
+/// The maximum number of instructions between updates of a guest's fuel count. A fuel rate can
+/// require a shorter interval.
 const FUEL_INTERVAL_MAX: u64 = 10_000_000;
-/// The least: below it a guest would do little but count.
+/// The minimum number of instructions between updates. Below this, a guest would do little but
+/// count.
 const FUEL_INTERVAL_MIN: u64 = 10_000;
-/// Nanoseconds of CPU a second in a thousandth of a core.
+/// The nanoseconds of CPU time per second that one millicore allows.
 const NANOS_A_MILLI: u64 = 1_000_000;
-/// The least time between two reports of a container's traps. A node records a pod's Events at this
-/// rate in the long run, so more reports would displace the pod's other Events.
+/// The minimum time between two reports of a container's traps. This is the sustained rate at which
+/// a node records a pod's Events, so more reports would crowd out the pod's other Events.
 const TRAP_REPORT_INTERVAL: Duration = Duration::from_mins(5);
 
 /// The limits that the containers of one pod share.
@@ -51,17 +52,17 @@ pub(crate) struct Account {
     pub(crate) metered: bool,
     /// Whether its guests call functions of the host program, which may block their thread.
     pub(crate) may_block: bool,
-    /// Whether its time slices are counts of instructions.
+    /// Whether time slices are measured in instructions.
     by_fuel: bool,
-    /// Instructions after which an instance's count is brought up to date: a part of a period's,
-    /// where there is a rate.
+    /// The number of instructions between updates of an instance's fuel count. With a fuel rate,
+    /// this is a fraction of one period's allowance.
     pub(crate) fuel_interval: u64,
     fuel_used: AtomicU64,
     fuel_total: Option<u64>,
     fuel: Option<Mutex<Bucket>>,
-    /// Of the threads that its instances spin on.
+    /// The niceness of the threads on which the container's instances spin.
     pub(crate) niceness: AtomicI32,
-    /// What its container asks for, in thousandths of a core.
+    /// The container's CPU request, in millicores.
     pub(crate) weight: AtomicU64,
     pub(crate) requests: AtomicU64,
     traps: AtomicU64,
@@ -79,6 +80,7 @@ impl Account {
         let now = slicing.now();
         let by_fuel = slicing.is_by_fuel();
         let bucket = |per_second| Mutex::new(Bucket::new(per_second, PERIOD, now));
+        // Update the count after 1/200 of a second's fuel, which is ten times per period.
         let often = (limits.fuel_per_second.unwrap_or(u64::MAX) / 200)
             .clamp(FUEL_INTERVAL_MIN, FUEL_INTERVAL_MAX);
         let account = Self {
@@ -125,8 +127,8 @@ impl Account {
         is_due
     }
 
-    /// Changes the CPU and memory of the container and its pod. A memory limit below the use is
-    /// refused, and changes nothing.
+    /// Changes the CPU and memory limits of the container and its pod. A memory limit below current
+    /// usage is rejected, and then nothing changes.
     pub(crate) fn resize(&self, limits: &Limits, now: Instant) -> Result<(), String> {
         self.memory.resize(limits)?;
         self.set_cpu(limits, now);
@@ -150,13 +152,12 @@ impl Account {
             .flatten()
     }
 
-    /// Whether its instances ever have to pause.
+    /// Returns whether any CPU or fuel quota can throttle the container.
     pub(crate) fn has_quota(&self) -> bool {
         self.buckets().next().is_some()
     }
 
-    /// How long the container's instances have to pause before they may run on; `None`: they may
-    /// run.
+    /// Returns how long the container's instances must pause, or `None` if they may run now.
     pub(crate) fn pause(&self, now: Instant) -> Option<Duration> {
         self.buckets()
             .filter_map(|bucket| {
@@ -168,19 +169,19 @@ impl Account {
             .max()
     }
 
-    /// Charges CPU time.
+    /// Charges CPU time to the container and its pod.
     pub(crate) fn charge_cpu(&self, nanos: u64) {
         self.cpu_nanos.fetch_add(nanos, Ordering::Relaxed);
         spend(self.cpu.bucket(), nanos);
         spend(self.pod_cpu.bucket(), nanos);
     }
 
-    /// Whether its instances have a tank.
+    /// Returns whether the container's instances consume fuel.
     pub(crate) fn has_tank(&self) -> bool {
         self.metered || self.by_fuel
     }
 
-    /// A whole slice of instructions was used: the time that it takes.
+    /// Charges a full slice of instructions, and returns the virtual time that it takes.
     pub(crate) fn charge_slice(&self) -> Duration {
         let took = core_time(self.fuel_interval);
         self.charge_cpu(u64::try_from(took.as_nanos()).unwrap_or(u64::MAX));
@@ -188,13 +189,13 @@ impl Account {
         took
     }
 
-    /// Charges instructions; answers how many are left for the instance to take at once.
+    /// Charges instructions, and returns how many the container has left.
     pub(crate) fn charge_fuel(&self, units: u64) -> Result<u64, FuelExhausted> {
         let used = self
             .fuel_used
             .fetch_add(units, Ordering::Relaxed)
             .saturating_add(units);
-        // Whole slices were spent as they were used.
+        // With fuel-based slices, `charge_slice` has already spent the full slices.
         spend(
             self.fuel.as_ref(),
             if self.by_fuel {
@@ -231,7 +232,7 @@ fn spend(bucket: Option<&Mutex<Bucket>>, units: u64) {
     }
 }
 
-/// A container has used all instructions that `total` allows for its life.
+/// A container has used up its lifetime allowance of fuel.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 #[error("all {total} units of fuel are used")]
 pub(crate) struct FuelExhausted {

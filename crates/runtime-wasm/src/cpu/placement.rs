@@ -1,5 +1,5 @@
-//! Where tasks run: on threads of the runtime's own, or inline on the caller's runtime, by its
-//! clock.
+//! Where tasks run: either on the Wasm runtime's own threads, or inline on the caller's tokio
+//! runtime and its clock.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -13,11 +13,11 @@ use wasmtime_wasi::{Deterministic, HostMonotonicClock, HostWallClock, WasiCtxBui
 
 /// The number of tasks at which the spawner first drops finished ones.
 const TASKS_KEPT: usize = 256;
-/// Bytes that one instance draws before they begin again.
+/// The number of random bytes that an instance can draw before the sequence repeats.
 const DRAWN_BYTES: usize = 64 << 10;
 
-/// Spawns tasks on a runtime. On the caller's runtime they are remembered, because they have to end
-/// before it does.
+/// Spawns tasks on a tokio runtime. Tasks on the caller's runtime are tracked, because they must be
+/// aborted while that runtime keeps running.
 #[derive(Clone, Debug)]
 pub(crate) struct Spawner {
     handle: Handle,
@@ -31,7 +31,7 @@ struct Spawned {
 }
 
 impl Spawner {
-    /// On a runtime that ends its tasks itself.
+    /// Creates a spawner for a runtime whose shutdown cancels the tasks.
     pub(crate) fn on(handle: &Handle) -> Self {
         Self {
             handle: handle.clone(),
@@ -39,7 +39,7 @@ impl Spawner {
         }
     }
 
-    /// On a runtime that goes on after [`Self::end`].
+    /// Creates a spawner for a runtime that keeps running after [`Self::end`].
     pub(crate) fn beside(handle: Handle) -> Self {
         Self {
             handle,
@@ -52,7 +52,8 @@ impl Spawner {
         F: Future + Send + 'static,
         F::Output: Send + 'static,
     {
-        // tokio compiles its task machinery again for each type of future. Boxed ones share it.
+        // tokio's task machinery is compiled once per future type, so box the future to share one
+        // copy.
         self.spawn_boxed(Box::pin(task))
     }
 
@@ -60,6 +61,8 @@ impl Spawner {
         let task = self.handle.spawn(task);
         if let Some(spawned) = &self.spawned {
             let mut spawned = spawned.lock().unwrap_or_else(PoisonError::into_inner);
+            // Prune only when the list has doubled, so that the amortized cost per spawn is
+            // constant.
             if spawned.tasks.len() >= spawned.look_at.max(TASKS_KEPT) {
                 spawned.tasks.retain(|task| !task.is_finished());
                 spawned.look_at = spawned.tasks.len() * 2;
@@ -74,7 +77,7 @@ impl Spawner {
         self.handle.spawn_blocking(work);
     }
 
-    /// Ends the tasks spawned on the caller's runtime.
+    /// Aborts the tasks that were spawned on the caller's runtime.
     pub(crate) fn end(&self) {
         let Some(spawned) = &self.spawned else { return };
         for task in spawned
@@ -105,7 +108,7 @@ impl Inline {
         }
     }
 
-    /// Gives an instance this time and this randomness.
+    /// Configures an instance with virtual clocks and seeded randomness.
     pub(crate) fn furnish(&self, builder: &mut WasiCtxBuilder) {
         let mut rng = self
             .rng
@@ -132,7 +135,7 @@ impl Inline {
     }
 }
 
-/// tokio's clock, as guests read it.
+/// Exposes tokio's clock to guests.
 #[derive(Clone, Copy, Debug)]
 struct VirtualClock {
     origin: Instant,

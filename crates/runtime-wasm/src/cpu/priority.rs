@@ -1,31 +1,31 @@
-//! The priority of spinning guests' threads. It is low, so the kernel prefers services and the rest
-//! of the node.
+//! The priority of the threads that run spinning guests. It is low, so the kernel prefers services
+//! and the rest of the node.
 //!
-//! A thread has its priority from its start: lowering one takes no privilege, raising it again
-//! would.
+//! A thread keeps the priority that it starts with, because raising a lowered priority again would
+//! require privileges.
 
 use std::ops::RangeInclusive;
 
 pub(crate) use coracle_os::thread::lower_priority as for_spinning;
 
-/// The niceness that guests that spin have, beside the process's own, where services leave them
-/// enough (`shares.rs`).
+/// The niceness range of spinning guests, relative to the process. It applies as long as services
+/// leave them enough CPU time (see `shares.rs`).
 const SPINNING: RangeInclusive<i32> = 5..=19;
-/// How much more of the processor a thread has than one that is a step nicer (the kernel's
-/// sched-nice-design.rst).
+/// The ratio between the CPU shares of two threads that are one niceness level apart (see the
+/// kernel's sched-nice-design.rst).
 const STEP: f64 = 1.25;
 
-/// The effective weight of a CPU request, in thousandths of a core. A small or absent request gets
-/// the least weight of the range above.
+/// Returns the effective weight of a CPU request, in millicores. A small or absent request gets the
+/// lowest weight that [`SPINNING`] can express.
 pub(crate) fn weight(cpu_weight: u64) -> u64 {
     let least = 1_000.0 / STEP.powi(SPINNING.end() - SPINNING.start());
     cpu_weight.max(least.round() as u64)
 }
 
-/// The niceness of a guest that spins, by the thousandths of a core that its container asks for.
+/// Returns the niceness of a spinning guest whose container requests `cpu_weight` millicores.
 ///
-/// From the least that counts to a core, which is as much as one guest uses, the shares of two are
-/// as their requests.
+/// CPU shares are proportional to requests between the minimum weight and one core, which is the
+/// most that one guest can use.
 pub(crate) fn while_spinning(cpu_weight: u64) -> i32 {
     let steps = (1_000.0 / weight(cpu_weight) as f64).log(STEP);
     (SPINNING.start() + steps.round() as i32).clamp(*SPINNING.start(), *SPINNING.end())

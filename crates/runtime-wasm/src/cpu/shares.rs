@@ -1,18 +1,19 @@
 //! Balances the CPU between spinning guests and services.
 //!
 //! Spinning guests have a lower priority than services, which keeps responses fast. Services that
-//! are never idle would starve them. Their priority then rises step by step until they get half the
-//! services' share, weighted by requests. A service that waits for clients keeps its priority,
-//! however many guests spin.
+//! are never idle would starve them, so in that case their priority rises step by step until they
+//! get half the services' share, weighted by requests. A service that waits for clients keeps its
+//! priority, however many guests spin.
 //!
 //! This module schedules nothing. It only computes a thread's niceness.
 
 use std::sync::atomic::{AtomicI32, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
-/// By how much one look changes the niceness: that twice as much, or half as much, follows from it.
+/// The change in niceness per adjustment. Three levels roughly double or halve a thread's CPU
+/// share.
 const STEP: i32 = 3;
-/// The largest boost: the least nice thread that spins is as nice as the threads that answer
+/// The maximum boost. Even with it, a spinning thread never outranks the threads that handle
 /// requests.
 const EARLIER_MAX: i32 = 18;
 
@@ -29,11 +30,11 @@ pub(crate) struct Shares {
     earlier: AtomicI32,
 }
 
-/// The CPU time of one kind of guests.
+/// The CPU time used by one class of guests.
 #[derive(Debug, Default)]
 struct Seen {
     nanos: AtomicU64,
-    /// The same, each times the thousandths of a core that its container asks for.
+    /// The sum of each measurement times its container's CPU request in millicores.
     asked: AtomicU64,
 }
 
@@ -44,7 +45,7 @@ impl Seen {
             .fetch_add(nanos.saturating_mul(weight), Ordering::Relaxed);
     }
 
-    /// Their CPU time, and their average request.
+    /// Returns the total CPU time and the average request, and resets both.
     fn take(&self) -> (f64, f64) {
         let [nanos, asked] =
             [&self.nanos, &self.asked].map(|seen| seen.swap(0, Ordering::Relaxed) as f64);
@@ -52,7 +53,7 @@ impl Seen {
     }
 }
 
-/// A thread spins.
+/// A guard that counts a thread as spinning.
 pub(crate) struct Spins<'a>(&'a Shares);
 
 impl Drop for Spins<'_> {
@@ -62,14 +63,14 @@ impl Drop for Spins<'_> {
 }
 
 impl Shares {
-    /// Records the CPU time of a service that requests `weight` thousandths of a core.
+    /// Records the CPU time of a service that requests `weight` millicores.
     pub(crate) fn answered(&self, nanos: u64, weight: u64) {
         if self.is_spinning() {
             self.answered.add(nanos, weight);
         }
     }
 
-    /// A thread begins to spin.
+    /// Counts the current thread as spinning until the guard is dropped.
     pub(crate) fn spins(&self) -> Spins<'_> {
         self.spinning.fetch_add(1, Ordering::SeqCst);
         Spins(self)
@@ -80,8 +81,8 @@ impl Shares {
         self.spinning.load(Ordering::SeqCst) > 0
     }
 
-    /// Records the CPU time of a spinning guest that requests `weight` thousandths of a core, over
-    /// the wall time `took`.
+    /// Records the CPU time that a spinning guest used over the wall time `took`. The guest
+    /// requests `weight` millicores.
     pub(crate) fn spun(&self, nanos: u64, weight: u64, took: Duration) {
         self.spun.add(nanos, weight);
         self.wanted.fetch_add(
@@ -98,6 +99,7 @@ impl Shares {
         // The services' share, scaled to the spinning guests' requests.
         let as_much = answered * ask / services_ask.max(1.0);
         let earlier = self.earlier.load(Ordering::Relaxed);
+        // Capping at `wanted` avoids boosting guests that could not use more CPU time anyway.
         let next = if spun < as_much.min(wanted) / 2.0 {
             (earlier + STEP).min(EARLIER_MAX)
         } else if spun > as_much {
@@ -109,7 +111,7 @@ impl Shares {
         self.earlier.store(next, Ordering::Relaxed);
     }
 
-    /// The niceness of a thread for a guest that spins, whose own is this.
+    /// Applies the current boost to a spinning guest's own niceness.
     pub(crate) fn niceness(&self, own: i32) -> i32 {
         (own - self.earlier.load(Ordering::Relaxed)).max(0)
     }
@@ -121,8 +123,8 @@ mod tests {
 
     const OWN: i32 = 19;
 
-    /// The niceness after `looks` adjustments. Each period has the given nanoseconds of answering,
-    /// spinning and wanted spinning, with the given requests.
+    /// Returns the niceness after `looks` adjustments. Each period has the given nanoseconds of
+    /// service time, spinning time and wanted spinning time, with the given requests.
     fn after(
         shares: &Shares,
         looks: u32,

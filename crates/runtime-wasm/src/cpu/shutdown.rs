@@ -1,7 +1,7 @@
-//! Ends the guests' thread pools in a safe order.
+//! Shuts down the guests' thread pools in a safe order.
 //!
-//! A guest that spins or has files runs outside its pool's workers, but uses the pool's timers.
-//! tokio panics at a timer of a pool that has ended.
+//! A guest that spins or has files runs outside its pool's workers, but still uses the pool's
+//! timers. tokio panics if a timer is used after its pool has shut down.
 
 use std::time::Duration;
 
@@ -10,13 +10,13 @@ use tokio::time::{interval, timeout};
 
 use crate::cpu::slices::Slicing;
 
-/// The longest wait for the last slices. A guest that is blocked on a pipe never finishes its
-/// slice.
+/// The maximum time to wait for the last slices. A guest that is blocked on a pipe never finishes
+/// its slice.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(1);
 const LOOK: Duration = Duration::from_millis(1);
 
-/// Returns at once, and ends the pools when no guest is in a slice. The caller has closed
-/// `slicing`, so no further slice begins.
+/// Shuts down the pools in the background once no guest is in a slice. The caller must have closed
+/// `slicing`, so that no new slice begins.
 pub(crate) fn after_guests(pools: [Runtime; 2], slicing: Slicing, patience: Duration) {
     let handle = pools[0].handle().clone();
     handle.spawn(async move {

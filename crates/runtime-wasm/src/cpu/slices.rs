@@ -1,43 +1,44 @@
-//! The CPU scheduler of guests. It enforces `limits.cpu`, and it keeps a guest that computes from
-//! delaying a guest that answers.
+//! The CPU scheduler for guests. It enforces `limits.cpu`, and keeps CPU-bound guests from delaying
+//! guests that handle requests.
 //!
 //! 1. A guest is a future, wrapped in [`Sliced`]. The [`Ticker`] advances wasmtime's epoch every
-//!    millisecond, and running guests then yield. A *slice* is a guest's time until that yield. The
-//!    ticker sleeps while no guest runs.
-//! 2. `Sliced` charges each poll to the container (`account.rs`), and a container over its quota
-//!    sleeps. `thread_time.rs` measures the poll.
-//! 3. A guest that waits before its slice ends *answers*. It runs on tokio's threads, beside its
-//!    connections.
-//! 4. A guest that uses up its slice *spins*. It moves to a thread of its own (`spinning.rs`) until
-//!    it waits again. `wakes.rs` tells a yield from a wait: a yielding future wakes itself.
-//! 5. The kernel chooses between the threads. Spinning threads have a low priority (a high
-//!    *niceness*), and a larger `requests.cpu` raises it (`priority.rs`).
-//! 6. Busy services would starve those threads. So `shares.rs` lowers the niceness until spinning
-//!    guests get half of the services' time, both weighted by their requests.
+//!    millisecond, which makes running guests yield. A *slice* is the time that a guest runs until
+//!    that yield. The ticker sleeps while no guest runs.
+//! 2. `Sliced` charges each poll to the container (`account.rs`), and a container that is over its
+//!    quota sleeps. `thread_time.rs` measures the poll.
+//! 3. A guest that waits before its slice ends is *answering*. It runs on tokio's worker threads,
+//!    alongside its connections.
+//! 4. A guest that uses up its slice is *spinning*. It moves to a dedicated thread (`spinning.rs`)
+//!    until it waits again. `wakes.rs` distinguishes a yield from a wait: a future that yields
+//!    wakes itself.
+//! 5. The kernel schedules the threads. Spinning threads have a low priority (a high *niceness*),
+//!    and a larger `requests.cpu` raises their priority (`priority.rs`).
+//! 6. Busy services would starve those threads, so `shares.rs` lowers the niceness until spinning
+//!    guests get half as much CPU time as the services, with both weighted by their requests.
 //!
 //! The remaining rules refine these steps:
 //!
-//! - The first tick after a wait ends no slice that has just begun ([`is_over`]).
-//! - No tick interrupts the host, so a long write of output checks the clock itself
+//! - The first tick after a wait does not end a slice that has only just begun ([`is_over`]).
+//! - Ticks cannot interrupt host code, so a long write of output checks the clock itself
 //!   ([`poll_yield`]).
-//! - Ticks are rarer while only spinning guests run.
+//! - Ticks are less frequent while only spinning guests run.
 //! - A spinning guest over its quota sleeps on its own thread, so the pause wakes no other thread.
-//! - The number of spinning threads has a bound. Further guests take turns.
+//! - The number of spinning threads is limited. Beyond the limit, guests take turns.
 //! - Services and commands answer on separate threads.
-//! - A reused instance that wakes itself continues at once, because tokio would wake another thread
-//!   (`wakes.rs`, `reuse.rs`).
-//! - A reused instance with several requests lets its connections read more, and then answers them
-//!   together.
-//! - A reused instance spins only after several slices in a row. Its queued requests then go to
-//!   another instance.
-//! - A component with files may block its thread, so tokio's other tasks leave that thread first.
-//!   One that imports an interface of the host program counts as such a component.
+//! - A reused instance that wakes itself continues immediately, because tokio would otherwise wake
+//!   another thread (`wakes.rs`, `reuse.rs`).
+//! - A reused instance with several requests lets its connections read more, and then responds to
+//!   them together.
+//! - A reused instance counts as spinning only after several consecutive full slices. Its queued
+//!   requests then go to another instance.
+//! - A component with files may block its thread, so tokio first moves its other tasks off that
+//!   thread. The same applies to a component that imports an interface of the host program.
 //!
-//! Under virtual time there are no threads and no ticker: a slice is a count of instructions.
-//! `permits.rs` only bounds the number of instances.
+//! Under virtual time there are no threads and no ticker, and a slice is a number of instructions.
+//! `permits.rs` only limits the number of instances.
 //!
-//! The bench `wasm-cpu` measures steps 1, 2 and 5, `wasm-http` step 3, `wasm-hostile` steps 4 and
-//! 5, and `wasm-shares` step 6.
+//! The `wasm-cpu` benchmark measures steps 1, 2 and 5, `wasm-http` step 3, `wasm-hostile` steps 4
+//! and 5, and `wasm-shares` step 6.
 
 use std::cell::Cell;
 use std::fmt;
@@ -62,48 +63,49 @@ use crate::cpu::wakes::{Noted, Notes};
 
 /// The length of an epoch tick, and of a time slice.
 const TICK: Duration = Duration::from_millis(1);
-/// The tick while all running guests spin on their own threads, which no other guest waits for.
+/// The length of a tick while all running guests spin on their own threads, where they delay no
+/// other guest.
 const SPINNING_TICK: Duration = Duration::from_millis(4);
-/// The ticks without a running service after which the ticker parks.
+/// The number of ticks without a running service after which the ticker parks.
 const IDLE_TICKS: u32 = 5;
 /// The period of the CPU share adjustment. A shorter one would undercount a guest that has just
 /// begun.
 const LOOK: Duration = Duration::from_millis(500);
-/// Guests for each processor that spin at one time, each on its thread: the kernel shares it among
-/// them, by their requests.
+/// The number of guests per CPU that may spin at once, each on its own thread. The kernel shares
+/// the CPU among them according to their requests.
 const SPINNING_EACH: usize = 8;
-/// The turn of a spinning guest while others wait.
+/// How long a spinning guest may run while others are waiting for a turn.
 const TURN: Duration = Duration::from_millis(10);
-/// The most concurrent guests with files. Each has a thread that may block on a disk, or for ever
-/// on a pipe. So the bound exceeds a node's default number of pods.
+/// The maximum number of guests with files that run at once. Each has a thread that may block on a
+/// disk, or forever on a pipe, so this limit exceeds a node's default number of pods.
 pub(crate) const WITH_FILES_MAX: usize = 512;
 
 thread_local! {
     /// The slice state of the guest that runs on this thread.
     static SLICE: Cell<Slice> = const { Cell::new(Slice::Runs) };
-    /// Since when it runs there.
+    /// When that guest's current slice began.
     static SINCE: Cell<Option<Instant>> = const { Cell::new(None) };
-    /// Whether it has files.
+    /// Whether that guest has files.
     static HAS_FILES: Cell<bool> = const { Cell::new(false) };
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Slice {
-    /// The guest has waited before, and no tick was seen yet.
+    /// The guest has just resumed after a wait, and has not seen a tick yet.
     Begins,
-    /// The next tick ends it.
+    /// The next tick ends the slice.
     Runs,
     /// The guest was busy when it had to yield.
     Ended,
 }
 
-/// A guest that runs on this thread has seen a tick; whether it yields.
+/// Handles a tick for this thread's guest, and returns whether the guest must yield.
 ///
-/// The first tick may date from a time when the guest waited. Counting it would make a service
-/// yield at every other request.
+/// The first tick may date from when the guest was waiting. Counting it would make a service yield
+/// on every other request.
 pub(crate) fn is_over() -> bool {
     let is_over = match SLICE.get() {
-        // A call of the host may have taken all of it.
+        // A host call may have used up the whole slice already.
         Slice::Begins => SINCE.get().is_none_or(|since| since.elapsed() >= TICK),
         Slice::Runs | Slice::Ended => true,
     };
@@ -111,7 +113,7 @@ pub(crate) fn is_over() -> bool {
     is_over
 }
 
-/// Whether the guest that runs on this thread was at work when it had to yield.
+/// Returns whether this thread's guest was still busy when it had to yield.
 pub(crate) fn is_interrupted() -> bool {
     SLICE.get() == Slice::Ended
 }
@@ -134,8 +136,8 @@ pub(crate) fn may_answer() {
     SLICE.set(Slice::Runs);
 }
 
-/// Ends the slice of this thread's guest if it has lasted a tick. Long host calls use this, because
-/// no tick interrupts them.
+/// Yields if this thread's guest has run for a whole tick. Long host calls use this, because ticks
+/// cannot interrupt them.
 pub(crate) fn poll_yield(cx: &Context<'_>) -> Poll<()> {
     if SINCE.get().is_none_or(|since| since.elapsed() < TICK) {
         return Poll::Ready(());
@@ -145,22 +147,24 @@ pub(crate) fn poll_yield(cx: &Context<'_>) -> Poll<()> {
     Poll::Pending
 }
 
-/// Whether this thread's guest runs where it may block.
+/// Returns whether this thread's guest is allowed to block the thread.
 pub(crate) fn may_block() -> bool {
     SINCE.get().is_some() && HAS_FILES.get()
 }
 
-/// Runs before the first file access of this thread's component.
+/// Marks this thread's component as having files. Call this before its first file access.
 ///
-/// Its calls block on the disk directly. Most need not wait, and a hand-over to another thread
-/// costs ten times the call. So from now on the guest runs on a thread that may block.
+/// File calls block the thread directly, because most do not have to wait and a handoff to another
+/// thread costs ten times as much as the call. From now on, the guest therefore runs on a thread
+/// that may block.
 pub(crate) async fn has_files() {
     poll_fn(|cx| {
         // An inline runtime has no other thread.
         if SINCE.get().is_none() || HAS_FILES.replace(true) {
             return Poll::Ready(());
         }
-        // It goes on at once.
+        // Yield once without counting as spinning, so that the next poll happens where blocking is
+        // allowed.
         may_answer();
         cx.waker().wake_by_ref();
         Poll::Pending
@@ -170,22 +174,23 @@ pub(crate) async fn has_files() {
 
 /// Advances the epoch while guests run, and sleeps while none does.
 pub(crate) struct Ticker {
-    /// Counts turns on the shared threads: all turns so far in the upper half, the running ones in
-    /// the lower.
+    /// Counts turns on the shared threads. The upper 32 bits count all turns so far, and the lower
+    /// 32 bits count those in progress.
     answering: AtomicU64,
-    /// The ticker sleeps until it is woken, or for longer than a slice.
+    /// Whether the ticker is parked, either until it is woken or for longer than a slice.
     parked: AtomicBool,
     closed: AtomicBool,
     thread: OnceLock<Thread>,
     engines: Mutex<Vec<EngineWeak>>,
     threads: Threads,
     shares: Shares,
-    /// Turns of guests that spin.
+    /// One permit per guest that may spin at a time.
     spinning: Arc<Semaphore>,
-    /// Permits for guests to wait for their quota on their own thread, which costs the least.
+    /// Permits for throttled guests to sleep on their own thread, which is the cheapest way to
+    /// pause.
     dozing: Semaphore,
-    /// Permits for guests with files. One that blocks for ever can only delay other guests with
-    /// files.
+    /// Permits for guests with files. They are separate so that a guest that blocks forever can
+    /// delay only other guests with files.
     with_files: Arc<Semaphore>,
 }
 
@@ -198,7 +203,7 @@ impl fmt::Debug for Ticker {
 }
 
 impl Ticker {
-    /// Starts the ticker's thread, for guests on this many processors.
+    /// Starts the ticker's thread, for guests running on this many CPUs.
     pub(crate) fn start(processors: usize) -> std::io::Result<Arc<Self>> {
         let spinning = processors * SPINNING_EACH;
         let ticker = Arc::new(Self {
@@ -229,14 +234,14 @@ impl Ticker {
             .push(engine.weak());
     }
 
-    /// Ends the thread as soon as no guest is left that it could make yield.
+    /// Stops the ticker's thread once no guest remains that might need to be interrupted.
     pub(crate) fn close(&self) {
         self.closed.store(true, Ordering::SeqCst);
         self.wake();
     }
 
-    /// A guest counts itself as running before it asks this. So either `shutdown.rs` sees the
-    /// guest, or the guest begins no slice.
+    /// A guest counts itself as running before it calls this. That way, either `shutdown.rs` sees
+    /// the guest, or the guest does not begin a slice.
     fn is_closed(&self) -> bool {
         self.closed.load(Ordering::SeqCst)
     }
@@ -251,6 +256,7 @@ impl Ticker {
                 seen = Duration::ZERO;
             }
             let answering = self.answering.load(Ordering::SeqCst);
+            // Idle means that no turn has begun since the last tick, and none is in progress.
             let is_idle = answering == answered && answering as u32 == 0;
             idle = if is_idle { idle.saturating_add(1) } else { 0 };
             answered = answering;
@@ -266,15 +272,16 @@ impl Ticker {
     /// Sleeps until a service runs, or for one slice of the spinning guests. Returns whether a
     /// service runs, which needs a full slice before the next tick.
     fn rest(&self, answered: u64) -> bool {
-        // Announce the sleep, then check again. A starting guest does the reverse: it counts
-        // itself, then checks for the sleep.
+        // Set the flag, then check the counter again. A starting guest does the reverse, so one of
+        // the two always sees the other and no wake-up is lost.
         self.parked.store(true, Ordering::SeqCst);
         let rest = match (
             self.shares.is_spinning(),
             self.closed.load(Ordering::SeqCst),
         ) {
             (true, _) => SPINNING_TICK,
-            // A leftover handle to a dropped runtime then costs little.
+            // A leftover handle to a dropped runtime can keep this thread alive, so wake up only
+            // rarely.
             (false, true) => LOOK,
             (false, false) => Duration::MAX,
         };
@@ -285,15 +292,17 @@ impl Ticker {
         self.answering.load(Ordering::SeqCst) != answered
     }
 
-    /// A tick for every engine; false where none is left. A guest has its engine: threads that end
-    /// poll theirs a last few times.
+    /// Advances every engine's epoch, and returns `false` if no engine is left. A guest keeps its
+    /// engine alive, so it still gets ticks while threads that are shutting down poll it a few last
+    /// times.
     fn advance(&self) -> bool {
         let mut engines = self.engines.lock().unwrap_or_else(PoisonError::into_inner);
         engines.retain(|engine| engine.upgrade().inspect(Engine::increment_epoch).is_some());
         !engines.is_empty()
     }
 
-    /// Sleeps on this thread for `pause`. False if no permit is free, or the caller has left.
+    /// Sleeps on this thread for `pause`. Returns `false` if no permit is free, or if the caller
+    /// stops waiting.
     fn doze(&self, pause: Duration, left: &Left) -> bool {
         self.dozing
             .try_acquire()
@@ -308,7 +317,7 @@ impl Ticker {
         Answers(self)
     }
 
-    /// A guest begins to spin.
+    /// Counts a guest as spinning until the guard is dropped.
     fn spins(&self) -> Spins<'_> {
         let spins = self.shares.spins();
         self.wake_if_parked();
@@ -328,7 +337,7 @@ impl Ticker {
     }
 }
 
-/// A guest's turn on a shared thread.
+/// A guard for a guest's turn on a shared thread.
 struct Answers<'a>(&'a Ticker);
 
 impl Drop for Answers<'_> {
@@ -337,7 +346,7 @@ impl Drop for Answers<'_> {
     }
 }
 
-/// A guest runs on this thread.
+/// A guard that marks this thread as no longer running a guest when dropped.
 struct Runs;
 
 impl Drop for Runs {
@@ -349,15 +358,16 @@ impl Drop for Runs {
 /// The trigger that ends a time slice.
 #[derive(Clone, Debug)]
 pub(crate) enum Slicing {
-    /// A tick; CPU time is measured.
+    /// An epoch tick ends the slice, and real CPU time is measured.
     Ticks(Arc<Ticker>),
-    /// A count of instructions, which take the time of a virtual core: an inline runtime has no
-    /// thread that could tick.
+    /// A slice is a number of instructions, timed as if they ran on a virtual core. An inline
+    /// runtime uses this because it has no thread that could tick.
     Fuel,
 }
 
 impl Slicing {
-    /// The time, for quotas. tokio's clock is the machine's unless a test pauses it.
+    /// Returns the current time for quotas. This is tokio's clock, which is real time unless a test
+    /// pauses it.
     #[expect(
         clippy::unused_self,
         reason = "the clock belongs to the slices that it measures"
@@ -370,7 +380,7 @@ impl Slicing {
         matches!(self, Self::Fuel)
     }
 
-    /// Whether guests that do not ask for it have their instructions counted.
+    /// Returns the metering for guests that have no fuel limit.
     pub(crate) fn metering(&self) -> Metering {
         if self.is_by_fuel() {
             Metering::Virtual
@@ -386,7 +396,7 @@ impl Slicing {
         }
     }
 
-    /// Whether a thread is in a guest's turn.
+    /// Returns whether any thread is running a guest.
     pub(crate) fn runs_guests(&self) -> bool {
         let Self::Ticks(ticker) = self else {
             return false;
@@ -394,7 +404,7 @@ impl Slicing {
         ticker.shares.is_spinning() || ticker.answering.load(Ordering::SeqCst) as u32 != 0
     }
 
-    /// Ends the thread, where there is one.
+    /// Stops the ticker's thread, if there is one.
     pub(crate) fn close(&self) {
         if let Self::Ticks(ticker) = self {
             ticker.close();
@@ -402,7 +412,7 @@ impl Slicing {
     }
 }
 
-/// A guest's future that runs within its account.
+/// A guest's future, scheduled within its container's quotas.
 ///
 /// The guest starts on the runtime's shared threads. If it is still busy when its slice ends, it
 /// moves to a spinning thread until it waits.
@@ -410,7 +420,7 @@ pub(crate) struct Sliced<F: Future> {
     account: Arc<Account>,
     slicing: Slicing,
     pause: Option<Pin<Box<Sleep>>>,
-    /// The wait for a turn.
+    /// The pending acquisition of a turn.
     line: Option<Line>,
     /// `None` while the guest runs on another thread.
     guest: Option<Guest<F>>,
@@ -430,7 +440,8 @@ struct Guest<F> {
 }
 
 impl<F: Future> Guest<F> {
-    /// A slice by the clock, which begins now. Its notes say afterwards whether it has more to do.
+    /// Polls the guest for one timed slice that begins at `now`. Afterwards, `notes` shows whether
+    /// the guest has more work.
     fn run(&mut self, task: &Waker, slice: Slice, now: Instant) -> Poll<F::Output> {
         let _runs = Runs;
         SLICE.set(slice);
@@ -446,7 +457,7 @@ impl<F: Future> Guest<F> {
         polled
     }
 
-    /// A slice on a thread that answers.
+    /// Runs one slice on a shared thread.
     fn answer(&mut self, ticker: &Ticker, account: &Account, task: &Waker) -> Poll<F::Output> {
         let _answers = ticker.answers();
         if ticker.is_closed() {
@@ -463,8 +474,9 @@ impl<F: Future> Guest<F> {
         polled
     }
 
-    /// Runs slices while the guest spins, the caller waits, no other guest needs the turn, and the
-    /// niceness fits. Pauses as the quotas require.
+    /// Runs slices on a dedicated thread, pausing as the quotas require. Returns when the guest
+    /// stops spinning, the caller stops waiting, another guest needs the turn, or the niceness
+    /// changes.
     fn spin(
         &mut self,
         (ticker, account, task): (&Ticker, &Account, &Waker),
@@ -501,6 +513,8 @@ impl<F: Future> Guest<F> {
                 turn = turn.and_then(|turn| {
                     next_turn(turn, || pause.is_none_or(|pause| ticker.doze(pause, left)))
                 });
+                // A thread's niceness is fixed, so the guest must move to another thread when its
+                // own changes.
                 if turn.is_none()
                     || ticker
                         .shares
@@ -515,7 +529,8 @@ impl<F: Future> Guest<F> {
     }
 }
 
-/// Runs `between` and takes another turn, unless that fails or another guest waits.
+/// Releases a turn, runs `between`, and takes a new turn. Returns `None` if `between` fails or
+/// another guest is waiting.
 fn next_turn(
     turn: OwnedSemaphorePermit,
     between: impl FnOnce() -> bool,
@@ -551,7 +566,7 @@ where
         }
     }
 
-    /// Waits until its quotas let it run.
+    /// Waits until the quotas allow the guest to run.
     fn poll_quotas(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if self.pause.is_none() && !self.account.has_quota() {
             return Poll::Ready(());
@@ -568,7 +583,7 @@ where
         }
     }
 
-    /// Waits for its turn.
+    /// Waits for a permit from `turns`.
     fn poll_turn(
         &mut self,
         turns: &Arc<Semaphore>,
@@ -583,14 +598,14 @@ where
         Poll::Ready(turn)
     }
 
-    /// Its next turn by the clock, here or away.
+    /// Runs the guest's next timed turn, either on this thread or on a spinning thread.
     fn poll_ticks(&mut self, ticker: &Arc<Ticker>, cx: &mut Context<'_>) -> Poll<Turned<F>> {
         if self.away.is_none() {
             if ticker.is_closed() {
                 return Poll::Pending;
             }
             if self.poll_quotas(cx).is_pending() {
-                // While it pauses another one may have the turn that it was waiting for.
+                // Leave the queue while paused, so that another guest can have the turn.
                 self.line = None;
                 return Poll::Pending;
             }
@@ -634,8 +649,8 @@ where
         Poll::Ready(turned)
     }
 
-    /// One slice by instructions. A guest whose slice is used up wakes itself while it is polled;
-    /// it goes on when the time that the slice takes has passed.
+    /// Runs one slice that is measured in instructions. A guest that uses up its slice wakes itself
+    /// during the poll. It resumes once the slice's virtual time has passed.
     fn poll_fuel(&mut self, cx: &mut Context<'_>) -> Poll<F::Output> {
         let Some(guest) = &mut self.guest else {
             return Poll::Pending;
@@ -670,6 +685,8 @@ where
             if !goes_on {
                 return polled;
             }
+            // A guest on a shared thread yields to tokio's other tasks. A spinning guest loops, and
+            // moves to its own thread.
             if !spins {
                 cx.waker().wake_by_ref();
                 return Poll::Pending;
@@ -681,7 +698,7 @@ where
 /// Whether instructions are counted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Metering {
-    /// For a limit of fuel.
+    /// Counted to enforce a fuel limit.
     On,
     /// Only for virtual time. Bulk operations count as one instruction, so both compilers count
     /// alike.
@@ -700,8 +717,8 @@ mod tests {
     use crate::http::reuse::{Busy as _, Counted, Seen};
     use crate::memory::NodeMemory;
 
-    /// Continues after all tasks that were woken earlier. (tokio's own `yield_now` waits for its
-    /// next check of the clock.)
+    /// Resumes after all tasks that were woken earlier. tokio's own `yield_now` would wait until
+    /// the runtime next checks the clock.
     async fn behind_others() {
         let mut was = false;
         poll_fn(|cx| {
@@ -797,7 +814,7 @@ mod tests {
         };
         let ask = || service.pool().ask(http::Request::new(Asked::default())).0;
         let _one = ask();
-        // A slice that is over wakes it, too: on a busy machine some are.
+        // An expired slice also wakes the task, and on a busy machine some slices do expire.
         assert!((0..TURNS).any(|_| !is_woken_by_a_turn()));
         let _other = ask();
         assert!((0..TURNS).all(|_| is_woken_by_a_turn()));
@@ -818,7 +835,8 @@ mod tests {
             &Arc::new(NodeMemory::new(u64::MAX)),
             &slicing,
         );
-        // It comes no earlier than that, and stays where it is however busy the machine is.
+        // A niceness of 0 cannot be boosted, so the guest stays on its thread however busy the
+        // machine is.
         *account.niceness.get_mut() = 0;
         let account = Arc::new(account);
         let guest = async {
@@ -852,11 +870,11 @@ mod tests {
         let slicing = Slicing::Ticks(Ticker::start(1).unwrap());
         let account = account(&slicing);
         let here = std::thread::current().id();
-        // Slices here and elsewhere.
+        // Counts the slices that ran on this thread and on others.
         let slices: Arc<[[AtomicUsize; 2]; 3 * SPINNING_EACH]> = Arc::default();
         for number in 0..slices.len() {
             let slices = Arc::clone(&slices);
-            // It sees two ticks each time that it runs, and never ends.
+            // This guest sees two ticks each time it runs, and never finishes.
             let guest = poll_fn(move |cx| {
                 let is_elsewhere = usize::from(std::thread::current().id() != here);
                 slices[number][is_elsewhere]

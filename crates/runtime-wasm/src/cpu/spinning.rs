@@ -16,16 +16,16 @@ use tokio::task::JoinHandle;
 
 use crate::cpu::priority;
 
-/// The threads. They start when they are needed, and end some seconds after.
+/// The spinning threads. They start on demand, and exit after a few idle seconds.
 #[derive(Debug)]
 pub(crate) struct Threads {
-    /// By niceness, from the first guest on that has it.
+    /// One pool per niceness, created on first use.
     pools: Mutex<BTreeMap<i32, Runtime>>,
     at_once: usize,
 }
 
 impl Threads {
-    /// Threads for at most `at_once` concurrent guests.
+    /// Creates pools that each run at most `at_once` guests at a time.
     pub(crate) fn new(at_once: usize) -> Self {
         Self {
             pools: Mutex::default(),
@@ -50,7 +50,7 @@ impl Threads {
         Ok(pool.handle().clone())
     }
 
-    /// Has a thread of this niceness do something that belongs to the caller's runtime.
+    /// Runs `work` on a thread with this niceness, in the context of the caller's tokio runtime.
     pub(crate) fn run<T: Send + 'static>(
         &self,
         niceness: i32,
@@ -59,7 +59,7 @@ impl Threads {
         let here = Handle::current();
         let left = Arc::<Left>::default();
         let told = Arc::clone(&left);
-        // Without threads of their own they spin on the caller's, like guests that wait for files.
+        // If the pool cannot be created, fall back to the caller's blocking threads.
         let pool = self.pool(niceness).unwrap_or_else(|_| here.clone());
         let work = pool.spawn_blocking(move || {
             let _here = here.enter();
@@ -71,7 +71,7 @@ impl Threads {
 
 impl Drop for Threads {
     fn drop(&mut self) {
-        // A plain drop waits for the threads, and panics where the owner is asynchronous.
+        // Dropping a runtime normally waits for its threads, and panics in an async context.
         let pools = std::mem::take(self.pools.get_mut().unwrap_or_else(PoisonError::into_inner));
         pools.into_values().for_each(Runtime::shutdown_background);
     }
@@ -114,7 +114,8 @@ pub(crate) struct Away<T> {
 }
 
 impl<T> Away<T> {
-    /// Waits until it is done; for ever where the threads end before.
+    /// Polls for the result, and propagates a panic. Stays pending forever if the pool shuts down
+    /// first.
     pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<T> {
         match ready!(std::pin::Pin::new(&mut self.work).poll(cx)) {
             Ok(done) => Poll::Ready(done),

@@ -1,24 +1,23 @@
-//! CPU time of a guest's turns on this thread, or of the thread that it has for itself. It tells
-//! time and decides nothing.
+//! Measures a guest's CPU time, either per turn on a shared thread or for a whole dedicated thread.
 
 use std::cell::Cell;
 use std::time::{Duration, Instant};
 
 use coracle_os::thread::{CPU_LAG_NANOS, cpu_nanos};
 
-/// The most by which [`Turn`] overstates a turn that lost its core.
+/// The maximum amount by which [`Turn`] overstates a turn that was preempted.
 const ERROR_MAX: Duration = Duration::from_micros(100);
 
 thread_local! {
-    /// The last reading of this thread's clock, with its moment.
+    /// The last reading of this thread's CPU clock, and when it was taken.
     static READING: Cell<Option<(Instant, u64)>> = const { Cell::new(None) };
 }
 
-/// The CPU time of one turn. The thread's clock takes a system call, which costs as much as a short
-/// turn, so turns share its readings.
+/// Measures the CPU time of one turn. Reading the thread's CPU clock is a system call that costs as
+/// much as a short turn, so consecutive turns share a reading.
 pub(crate) struct Turn {
     began: Instant,
-    /// The thread's clock, at most [`ERROR_MAX`] earlier.
+    /// A reading of the thread's CPU clock from at most [`ERROR_MAX`] before the turn.
     before: u64,
 }
 
@@ -33,10 +32,11 @@ impl Turn {
         }
     }
 
-    /// The turn's nanoseconds.
+    /// Returns the turn's CPU time, in nanoseconds.
     pub(crate) fn end(self, now: Instant) -> u64 {
         let lasted = now.duration_since(self.began);
         let nanos = lasted.as_nanos() as u64;
+        // For a short turn, wall time is accurate enough and saves the system call.
         if lasted < ERROR_MAX {
             nanos
         } else {
@@ -59,7 +59,7 @@ impl Whole {
         Self(cpu_nanos())
     }
 
-    /// The nanoseconds since the last look.
+    /// Returns the nanoseconds of CPU time since the last call.
     pub(crate) fn look(&mut self) -> u64 {
         let now = cpu_nanos();
         now.saturating_sub(std::mem::replace(&mut self.0, now))

@@ -1,16 +1,16 @@
-//! The processor core of a guest under virtual time: how long its instructions take.
+//! The virtual CPU core that determines how long a guest's instructions take under virtual time.
 
 use std::time::Duration;
 
-/// Instructions (units of fuel) that a virtual core carries out in a microsecond.
+/// The instructions (units of fuel) that a virtual core executes per microsecond.
 ///
-/// With ten million instructions a second a test simulates an hour of a spinning guest in about a
-/// minute. The start of a program takes milliseconds.
+/// At ten million instructions per second, a test simulates an hour of a spinning guest in about a
+/// minute, and a program starts in milliseconds.
 const FUEL_A_MICROSECOND: u64 = 10;
-/// Instructions that a virtual core carries out in a second.
+/// The instructions that a virtual core executes per second.
 pub(crate) const FUEL_A_SECOND: u64 = FUEL_A_MICROSECOND * 1_000_000;
-/// The longest turn of a guest in instructions. It takes ten milliseconds, after which a spinning
-/// guest can be stopped.
+/// The maximum length of a guest's turn, in instructions. This is ten milliseconds, after which a
+/// spinning guest can be stopped.
 pub(crate) const SLICE_FUEL_MAX: u64 = FUEL_A_SECOND / 100;
 
 /// The time that a virtual core takes for `fuel` instructions.

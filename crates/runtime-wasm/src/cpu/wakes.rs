@@ -11,10 +11,10 @@ const ASLEEP: u8 = 0;
 const POLLED: u8 = 1;
 const WOKEN: u8 = 2;
 
-/// Wakes a task, and notes that it did.
+/// A waker that records that it was woken.
 ///
-/// It wakes the task once, and not while the poller will check afterwards. Waking a running task
-/// starts another thread, which may take this one's CPU.
+/// It wakes the task at most once, and not at all during a poll whose caller checks afterwards.
+/// Waking a running task would start another thread, which may take this thread's CPU.
 pub(crate) struct Noted {
     state: AtomicU8,
     task: Waker,
@@ -45,30 +45,32 @@ impl Wake for Noted {
     }
 }
 
-/// The waker that a part of a task has, and keeps as long as the task keeps its own.
+/// The waker for one part of a task. It is reused for as long as the task's own waker stays the
+/// same.
 #[derive(Default)]
 pub(crate) struct Notes(Option<(Arc<Noted>, Waker)>);
 
 impl Notes {
-    /// Whether it was woken since it was given its waker, or has none yet that wakes this task.
+    /// Returns whether this part needs polling, because it was woken or has no waker for this task
+    /// yet.
     pub(crate) fn is_due(&self, task: &Waker) -> bool {
         self.0
             .as_ref()
             .is_none_or(|(noted, _)| noted.was_woken() || !noted.task.will_wake(task))
     }
 
-    /// The waker for this task, with nothing noted.
+    /// Returns the waker for this task, and clears any recorded wake-up.
     pub(crate) fn waker(&mut self, task: &Waker) -> &Waker {
         self.waker_that_is(ASLEEP, task)
     }
 
-    /// The waker for a poll after which [`end`](Self::end) is asked: until then nothing wakes the
-    /// task.
+    /// Returns the waker for a poll that will be followed by [`end`](Self::end). Until then,
+    /// wake-ups are recorded but do not wake the task.
     pub(crate) fn begin(&mut self, task: &Waker) -> &Waker {
         self.waker_that_is(POLLED, task)
     }
 
-    /// The poll is over; whether it was woken in the meantime.
+    /// Finishes a poll, and returns whether a wake-up arrived during it.
     pub(crate) fn end(&self) -> bool {
         let Some((noted, _)) = &self.0 else {
             return false;
@@ -97,8 +99,8 @@ impl Notes {
     }
 }
 
-/// A future that is polled only when it was woken itself: other wake-ups of its task cost it next
-/// to nothing.
+/// A future that is polled only when its own waker fires, so other wake-ups of its task cost almost
+/// nothing.
 pub(crate) struct Aside<F> {
     future: Pin<Box<F>>,
     notes: Notes,

@@ -1,5 +1,5 @@
-//! Sessions in containers: another instance of a container's program with other arguments, one of
-//! the runtime's own tools, or the container's own output.
+//! Exec and attach sessions. A session runs another instance of the container's program with
+//! different arguments, runs one of the built-in tools, or attaches to the container's own streams.
 
 use std::io::Write;
 use std::sync::Arc;
@@ -28,26 +28,27 @@ use crate::invocation::name_terminal;
 use crate::network::flow::{Attached, Flow, FromGuest, GuestIn, GuestOut, ToGuest};
 use crate::shared::Shared;
 
-/// Bytes in flight between a tool and its client, each way.
+/// The number of bytes buffered in each direction between a tool and its client.
 const TOOL_BUFFER: usize = 64 << 10;
-/// The most of a probe's output that is told, as the kubelet has it.
+/// The maximum number of bytes of probe output to report. The kubelet has the same limit.
 const PROBE_OUTPUT_MAX: usize = 10 << 10;
-/// Programs that people look for first in a container, and that no Wasm container has.
+/// Programs that users commonly try in a container, but that no Wasm container has.
 const ABSENT: [&str; 17] = [
     "sh", "bash", "ash", "dash", "zsh", "busybox", "cmd", "ps", "top", "find", "grep", "df", "du",
     "curl", "wget", "vi", "less",
 ];
-/// The commands that work in every container.
+/// A hint for error messages, listing the commands that work in every container.
 const OFFER: &str = "For its files use `ls`, `cat FILE` or `kubectl cp`";
-/// What a shell ends with that does not find a program.
+/// The exit code that a shell uses for "command not found".
 const NOT_FOUND: i32 = 127;
 
-/// Opens a session; it spawns tasks.
+/// Opens a session. This spawns tasks, so it must be called within a tokio runtime.
 pub(crate) fn open(shared: &Arc<Shared>, spec: &SessionSpec) -> Result<Session, OpenError> {
     let container = shared
         .running_container(&spec.pod, &spec.container)
         .ok_or_else(|| OpenError::other(format!("container not found ({:?})", spec.container)))?;
-    // `kubectl cp` needs `tar` and `test` even in a container of that name.
+    // `kubectl cp` needs the built-in `tar` and `test`, even if the container's program has the
+    // same name.
     let own = program_of(&container.environment.surroundings.args);
     let is_own = |command: &[String]| program_of(command) == own && !matches!(own, "tar" | "test");
     match &spec.kind {
@@ -70,12 +71,13 @@ pub(crate) fn open(shared: &Arc<Shared>, spec: &SessionSpec) -> Result<Session, 
                 );
                 Ok(told(&why, NOT_FOUND, spec))
             }
+            // Any other command becomes the arguments of the container's own program.
             None => exec(shared, &container, command, spec),
         },
     }
 }
 
-/// The name of a command's program, without its folder.
+/// Returns the name of a command's program, without its directory.
 fn program_of(command: &[String]) -> &str {
     command
         .first()
@@ -89,7 +91,7 @@ fn is_module(program: &str) -> bool {
         .is_some_and(|extension| extension == "wasm")
 }
 
-/// A finished session with one message.
+/// Creates a session that prints one message and exits with `code`.
 fn told(text: &str, code: i32, spec: &SessionSpec) -> Session {
     let said = |wanted: bool, text: &str| {
         wanted.then(|| {
@@ -115,19 +117,19 @@ fn told(text: &str, code: i32, spec: &SessionSpec) -> Session {
     }
 }
 
-/// WASI has no size of a terminal that a guest could be told.
+/// Accepts resize events and ignores them, because WASI cannot tell a guest the terminal's size.
 fn resize(spec: &SessionSpec) -> Option<Resize> {
     spec.tty.then(|| Box::new(|_| {}) as _)
 }
 
-/// A queue without a reader.
+/// Returns a queue whose reader is already gone.
 fn closed() -> Flow {
     let flow = Flow::default();
     drop(FromGuest(flow.clone()));
     flow
 }
 
-/// A task that ends when its handle is dropped.
+/// A task that is aborted when its handle is dropped.
 struct Owned<T>(JoinHandle<T>);
 
 impl<T> Drop for Owned<T> {
@@ -181,6 +183,7 @@ fn exec(
             out(&closed())
         },
         stderr: match (spec.tty, spec.stderr) {
+            // A terminal has only one output stream.
             (true, _) => out(&stdout),
             (false, true) => out(&stderr),
             (false, false) => out(&closed()),
@@ -204,6 +207,7 @@ fn exec(
     let container = Arc::clone(container);
     let words = stderr.clone();
     let written = [stdout.clone(), stderr.clone()];
+    // Watch for the guest's exit from a separate task, which also closes its output streams.
     let watched = shared.io.spawn(async move {
         let exit = tokio::select! {
             biased;
@@ -216,7 +220,7 @@ fn exec(
                 }
                 Err(error) => Err(OpenError::other(format!("the runtime failed: {error}"))),
             },
-            // With its container's program it ends itself, as processes do.
+            // Like a process, the command is terminated along with its container's program.
             ending = container::asked(&container, container.ended_by()) => {
                 Ok(exit::asked_for(ending).code)
             }
@@ -247,7 +251,7 @@ fn exec(
     })
 }
 
-/// Writes each line feed with a carriage return before it, as a terminal's driver does.
+/// Converts LF to CRLF, as a terminal driver does.
 struct TerminalLines<W>(W);
 
 impl<W: Write> Write for TerminalLines<W> {
@@ -279,7 +283,8 @@ fn tool_session(container: &Arc<Container>, tool: Tool, spec: &SessionSpec) -> S
         let mut stdout = SyncIoBridge::new(own_out);
         let mut stderr = SyncIoBridge::new(own_err);
         let code = if has_terminal {
-            // A terminal has one output. The errors, a line for each argument at most, come last.
+            // A terminal has only one output, so errors are buffered and printed last. There is at
+            // most one line per argument.
             let mut screen = TerminalLines(&mut stdout);
             let mut errors = Vec::<u8>::new();
             let code = tool.run(&surroundings.mounts, &mut *stdin, &mut screen, &mut errors);
@@ -327,7 +332,7 @@ fn attach(container: &Arc<Container>, spec: &SessionSpec) -> Session {
             writers: Writers::Typing(terminal),
             ..
         }) => Box::pin(Keyboard::of(terminal)),
-        // Its program was given an input without a writer.
+        // The container has no input that a client can write to.
         Some(Input {
             writers: Writers::Nobody,
             ..
@@ -361,7 +366,8 @@ pub(crate) async fn probe(
             ..
         } = open(&shared, &spec)?;
         drop(stdin);
-        // Both outputs count, and excess output is read all the same, so that the command can end.
+        // Read both outputs to the end, even past the limit, so that the command never blocks on a
+        // write.
         let (out, err, code) = tokio::join!(read(stdout), read(stderr), exit);
         Ok::<_, OpenError>((out + &err, code?))
     };

@@ -1,5 +1,5 @@
-//! A minimal line discipline. The terminal echoes and edits the input, and gives it to the guest
-//! one line at a time. Ctrl-C ends the guest, and Ctrl-D ends its input.
+//! A minimal line discipline. The terminal echoes and edits the input, and passes it to the guest
+//! one line at a time. Ctrl-C terminates the guest, and Ctrl-D closes its input.
 
 use std::io;
 use std::pin::Pin;
@@ -19,10 +19,10 @@ const END_OF_FILE: u8 = 0x04;
 const KILL_LINE: u8 = 0x15;
 const BACKSPACES: [u8; 2] = [0x08, 0x7f];
 
-/// Where a terminal echoes its input, between the guest's output.
+/// Where a terminal echoes its input, interleaved with the guest's output.
 #[derive(Debug)]
 pub(crate) enum Screen {
-    /// The one client's.
+    /// The output stream of an exec session's only client.
     Client(GuestOut),
     /// The container's log, and the attached clients.
     Container(Log),
@@ -44,13 +44,13 @@ impl Screen {
     }
 }
 
-/// A terminal: its unfinished line and its destinations.
+/// A terminal, with the line that is being edited.
 #[derive(Debug)]
 pub(crate) struct Terminal {
     line: Vec<u8>,
     to_guest: Flow,
     screen: Screen,
-    /// The request to end the guest.
+    /// Used to interrupt the guest on Ctrl-C.
     ending: watch::Sender<Ending>,
 }
 
@@ -72,6 +72,7 @@ impl Terminal {
                 Ending::Interrupt.ask(&self.ending);
             }
             END_OF_FILE if self.line.is_empty() => self.to_guest.end(),
+            // As on Unix, Ctrl-D in the middle of a line only flushes that line.
             END_OF_FILE => self.to_guest.put(&std::mem::take(&mut self.line)),
             KILL_LINE => while self.rub_out() {},
             byte if BACKSPACES.contains(&byte) => _ = self.rub_out(),
@@ -85,6 +86,7 @@ impl Terminal {
                 if byte >= b' ' || byte == b'\t' {
                     self.screen.put(&[byte]);
                 } else {
+                    // Echo control characters in caret notation, such as `^A`.
                     self.screen.put(&[b'^', byte ^ 0x40]);
                 }
             }
@@ -92,17 +94,19 @@ impl Terminal {
         }
     }
 
-    /// Takes the last character back, all of its bytes; whether there was one.
+    /// Erases the last character, and returns whether there was one.
     fn rub_out(&mut self) -> bool {
         let Some(mut last) = self.line.pop() else {
             return false;
         };
+        // Pop UTF-8 continuation bytes until the character's first byte is gone too.
         while last & 0xc0 == 0x80 {
             match self.line.pop() {
                 Some(byte) => last = byte,
                 None => break,
             }
         }
+        // A control character was echoed as two columns.
         let columns = if last < b' ' && last != b'\t' { 2 } else { 1 };
         for _ in 0..columns {
             self.screen.put(b"\x08 \x08");
@@ -110,8 +114,8 @@ impl Terminal {
         true
     }
 
-    /// Whether the terminal takes more input. A guest that does not read, or a client that does not
-    /// read the echo, blocks it. The first Ctrl-C never waits.
+    /// Returns whether the terminal can take more input. It applies backpressure if the guest stops
+    /// reading, or if a client stops reading the echo. The first Ctrl-C always gets through.
     fn poll_ready(&self, context: &Context<'_>, bytes: &[u8]) -> bool {
         let interrupts = bytes.contains(&INTERRUPT) && *self.ending.borrow() < Ending::Interrupt;
         interrupts
@@ -120,20 +124,21 @@ impl Terminal {
     }
 }
 
-/// The most bytes that are shown for one that is typed: a control character that is taken back.
+/// The maximum number of bytes echoed for one typed byte, which is reached by erasing a control
+/// character.
 const SHOWN_MAX: usize = 6;
 
 /// A client's end of a terminal.
 #[derive(Debug)]
 pub(crate) struct Keyboard {
     terminal: Arc<Mutex<Terminal>>,
-    /// Whether the guest's input ends when the client leaves; a container's terminal waits for the
-    /// next one.
+    /// Whether the guest's input closes when this client leaves. A container's terminal stays open
+    /// for the next client.
     only: bool,
 }
 
 impl Keyboard {
-    /// The only one of a terminal.
+    /// Creates the keyboard of a terminal's only client.
     pub(crate) fn only(terminal: Terminal) -> Self {
         Self {
             terminal: Arc::new(Mutex::new(terminal)),
@@ -141,7 +146,7 @@ impl Keyboard {
         }
     }
 
-    /// One of several.
+    /// Creates a keyboard for a terminal that several clients share.
     pub(crate) fn of(terminal: &Arc<Mutex<Terminal>>) -> Self {
         Self {
             terminal: Arc::clone(terminal),
@@ -231,7 +236,7 @@ mod tests {
         }
     }
 
-    /// The guest's input and the client's echo for typed text, and whether the guest is
+    /// Types `text`, and returns the guest's input, the client's echo, and whether the guest was
     /// interrupted.
     fn typed(text: &[u8]) -> (String, String, bool) {
         let mut typing = Typing::new();
@@ -266,7 +271,7 @@ mod tests {
     #[test]
     fn who_types_and_looks_at_nothing_waits_but_for_the_first_ctrl_c() {
         let mut typing = Typing::new();
-        // Each letter is taken back at once: the guest is never given any.
+        // Each letter is erased immediately, so the guest never receives any input.
         let fidgets = b"a\x7f".repeat(LINE_MAX / 2);
         let written = (0..1_000)
             .take_while(|_| typing.write(&fidgets).is_ready())

@@ -1,7 +1,7 @@
-//! The few programs that a Wasm container has beside its own: `ls`, `cat`, and `tar` and `test` for
+//! The built-in programs of a Wasm container: `ls` and `cat`, plus `tar` and `test` for
 //! `kubectl cp`.
 //!
-//! They see only the guest's volumes: each volume is a capability, so no link leads out of one.
+//! They see only the guest's volumes. Each volume is a capability, so no link can escape from it.
 
 mod look;
 
@@ -18,13 +18,13 @@ use crate::wasi::filesystem::changes::Writer;
 
 /// The exit code of a failed `tar`.
 const TAR_FAILED: i32 = 2;
-/// The deepest folder that is packed.
+/// The maximum depth of directories in an archive.
 const DEPTH_MAX: usize = 128;
-/// The bytes of the headers of one member of an archive. The reader keeps long names and extended
+/// The limit on the header bytes of one archive member. The reader keeps long names and extended
 /// headers in memory.
 const HEADERS_MAX: u64 = 64 << 10;
 
-/// A program of the runtime's own, understood.
+/// A built-in program, with its parsed arguments.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Tool {
     /// `tar cf - PATH`: to standard output.
@@ -40,8 +40,8 @@ pub(crate) enum Tool {
 }
 
 impl Tool {
-    /// The program that a command means; `None`: none of these. An error is the tool's message
-    /// about its arguments.
+    /// Parses a command. Returns `None` if it does not name a built-in program, and an error
+    /// message if its arguments are invalid.
     pub(crate) fn of(command: &[String]) -> Option<Result<Self, String>> {
         let program = command.first()?.rsplit('/').next()?;
         match program {
@@ -64,7 +64,7 @@ impl Tool {
         }
     }
 
-    /// Runs to its end; the exit code. It waits for its input and output.
+    /// Runs the tool and returns its exit code. This blocks on the tool's input and output.
     pub(crate) fn run(
         &self,
         mounts: &Mounts,
@@ -95,7 +95,7 @@ impl Tool {
     }
 }
 
-/// `tar`'s arguments as far as `kubectl cp` gives them.
+/// Parses the subset of `tar`'s arguments that `kubectl cp` uses.
 fn tar(arguments: &[String]) -> Result<Tool, String> {
     let mut mode = None;
     let mut folder = ".".to_owned();
@@ -115,7 +115,7 @@ fn tar(arguments: &[String]) -> Result<Tool, String> {
                 continue;
             }
             Some(letters) => Some(letters),
-            // The first argument may do without the dash.
+            // The first argument may omit the dash.
             None => first.then_some(argument.as_str()),
         };
         first = false;
@@ -150,7 +150,7 @@ fn locate(mounts: &Mounts, path: &str) -> io::Result<Location> {
     mounts.locate(&guest_path(mounts, path), Access::Follow)
 }
 
-/// The absolute form of a path. The first preopen is the working directory.
+/// Makes a path absolute, using the first preopen as the working directory.
 fn guest_path(mounts: &Mounts, path: &str) -> PathBuf {
     let start = mounts
         .preopens
@@ -187,12 +187,13 @@ fn pack(mounts: &Mounts, paths: &[String], stdout: &mut dyn Write) -> io::Result
         };
         append(&mut archive, mounts, &guest_path(mounts, path), &name, 0).map_err(named)
     });
-    // A terminated archive would count as complete despite any error.
+    // Dropping the builder writes the end-of-archive marker, which would make a failed archive look
+    // complete. Discard that output after an error.
     open.set(packed.is_ok());
     packed.and_then(|()| archive.finish())
 }
 
-/// An output that takes nothing any more once it is closed.
+/// A writer that discards everything once it is closed.
 struct WhileOpen<'a> {
     inner: &'a mut dyn Write,
     open: &'a Cell<bool>,
@@ -237,7 +238,8 @@ fn append<W: Write>(
         header.set_entry_type(tar::EntryType::Directory);
         header.set_size(0);
         archive.append_data(&mut header, name, io::empty())?;
-        // No level keeps its folder open, so a deep tree takes no more descriptors than a flat one.
+        // Close the directory before recursing, so that a deep tree needs no more descriptors than
+        // a flat one.
         let entries = look::names(&at)?;
         drop(at);
         for entry in entries {
@@ -254,8 +256,8 @@ fn append<W: Write>(
         header.set_size(0);
         archive.append_link(&mut header, name, at.dir.read_link_contents(&at.name)?)?;
     } else if found.is_file() {
-        // A file that grows meanwhile is cut, one that shrinks is an error: the header has its size
-        // already.
+        // The header records the size up front. If the file grows meanwhile it is truncated, and if
+        // it shrinks that is an error.
         let file = at.open_file()?;
         let size = file.metadata()?.len();
         header.set_entry_type(tar::EntryType::Regular);
@@ -272,7 +274,7 @@ fn append<W: Write>(
     Ok(())
 }
 
-/// A file of a size that is known.
+/// A reader that fails if the file ends before the expected size.
 struct Exactly<R> {
     file: io::Take<R>,
     left: u64,
@@ -318,6 +320,8 @@ fn unpack(mounts: &Mounts, folder: &str, stdin: &mut dyn Read) -> io::Result<()>
             format!("{folder}: not a directory"),
         ));
     }
+    // The read budget alternates between `HEADERS_MAX` for a member's headers and the member's own
+    // size for its data.
     let left = Cell::new(HEADERS_MAX);
     let mut archive = tar::Archive::new(Rationed {
         input: stdin,
@@ -329,6 +333,7 @@ fn unpack(mounts: &Mounts, folder: &str, stdin: &mut dyn Read) -> io::Result<()>
         let name = entry.path()?.into_owned();
         let named =
             |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", name.display()));
+        // The archive is untrusted, so reject names that could escape the target directory.
         if name
             .components()
             .any(|part| matches!(part, Component::ParentDir | Component::Prefix(_)))
@@ -346,7 +351,7 @@ fn unpack(mounts: &Mounts, folder: &str, stdin: &mut dyn Read) -> io::Result<()>
     Ok(())
 }
 
-/// An input that fails once it has given `left` bytes.
+/// A reader that fails after `left` bytes.
 struct Rationed<'a> {
     input: &'a mut dyn Read,
     left: &'a Cell<u64>,
@@ -372,10 +377,10 @@ fn place<R: Read>(mounts: &Mounts, path: &Path, entry: &mut tar::Entry<'_, R>) -
         return Err(io::ErrorKind::ReadOnlyFilesystem.into());
     }
     if at.metadata().is_ok_and(|found| found.is_symlink()) {
-        // The link may be on the way to a protected path.
+        // Replacing a link is like moving it, and it may be part of a protected path.
         mounts.locate(path, Access::Move)?;
     }
-    // The existing entry may be a link: the new one takes its place.
+    // Remove an existing entry rather than write to it, because it may be a link.
     let vacate = || {
         if at.metadata().is_ok_and(|found| !found.is_dir()) {
             at.remove_file()
@@ -414,6 +419,7 @@ fn place<R: Read>(mounts: &Mounts, path: &Path, entry: &mut tar::Entry<'_, R>) -
 #[cfg(unix)]
 fn set_mode(file: &std::fs::File, mode: u32) -> io::Result<()> {
     use std::os::unix::fs::PermissionsExt as _;
+    // The mask drops the setuid, setgid and sticky bits.
     file.set_permissions(std::fs::Permissions::from_mode(mode & 0o777))
 }
 
@@ -615,7 +621,7 @@ mod tests {
             let mut header = tar::Header::new_gnu();
             header.set_size(1);
             header.set_mode(0o644);
-            // Written past the checks of the library that makes archives.
+            // Write the name directly, to bypass the `tar` crate's checks.
             header.as_old_mut().name[..name.len()].copy_from_slice(name.as_bytes());
             header.set_cksum();
             archive.append(&header, &b"x"[..]).unwrap();

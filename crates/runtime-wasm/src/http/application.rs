@@ -1,8 +1,8 @@
 //! Applications: images with several HTTP components, which run in one container behind one router.
 //!
-//! The runtime knows no format. A host program's [`ApplicationFormat`] reads the image's
-//! description, and its [`Router`] decides about each request. The components share the container's
-//! limits, ports and log.
+//! The runtime has no built-in format. The host program supplies an [`ApplicationFormat`], which
+//! reads the image's description, and a [`Router`], which routes each request. The components share
+//! the container's limits, ports and log.
 
 use std::collections::BTreeSet;
 use std::fmt::Debug;
@@ -15,48 +15,50 @@ use bytes::Bytes;
 use http::Response;
 use http::request::Parts;
 
-/// A format of applications, for `ClusterBuilder::application_format`. Its methods may block.
+/// An application format, registered with `ClusterBuilder::application_format`. Its methods may
+/// block.
 pub trait ApplicationFormat: Debug + Send + Sync {
     /// The media type of the layer that describes an application. It ends with `+config`.
     fn media_type(&self) -> &str;
 
-    /// The handler of the RuntimeClasses that the format's users write. The node takes their pods
-    /// as WebAssembly.
+    /// The RuntimeClass handler that users of this format specify. The node runs their pods as
+    /// WebAssembly.
     fn handler(&self) -> &str;
 
     /// Reads an application for a new container.
     ///
     /// # Errors
     ///
-    /// A sentence for the container's status, when the application cannot run.
+    /// Returns a message for the container's status if the application cannot run.
     fn load(&self, source: &ApplicationSource<'_>) -> Result<Application, String>;
 
-    /// Converts a program of the format's toolchains into one that the runtime can link. `None`:
-    /// the program stays as it is.
+    /// Converts a program built by the format's toolchains into one that the runtime can link.
+    /// Returns `None` to leave the program unchanged.
     ///
-    /// The runtime asks for each program that it compiles, also outside of applications. The result
-    /// may depend only on the bytes.
+    /// The runtime calls this for every program that it compiles, including those outside
+    /// applications. The result must depend only on the input bytes.
     fn adapt(&self, _program: &[u8]) -> Option<Vec<u8>> {
         None
     }
 }
 
-/// The image and the container of an application. Their contents are untrusted.
+/// The image and container from which an application is loaded. Treat their contents as untrusted.
 #[non_exhaustive]
 pub struct ApplicationSource<'a> {
-    /// The description, at most 4 MiB.
+    /// The contents of the layer that describes the application, at most 4 MiB.
     pub description: &'a [u8],
-    /// Finds the image's file with a digest. Nothing may write to it.
+    /// Looks up one of the image's files by digest. The file must not be modified.
     pub content: &'a dyn Fn(&str) -> Option<PathBuf>,
-    /// An empty folder for the components' files. The node removes it with the pod.
+    /// An empty directory for the components' files. The node removes it with the pod.
     pub folder: &'a Path,
-    /// The container's environment in its order, with the values of ConfigMaps and Secrets.
+    /// The container's environment variables in order, including values from ConfigMaps and
+    /// Secrets.
     pub env: &'a [(String, String)],
-    /// The TCP ports that the container names.
+    /// The TCP ports that the container declares.
     pub ports: &'a [u16],
     /// The paths of the container's volume mounts. No component sees them.
     pub mounts: &'a [String],
-    /// Reads the container's file at an absolute path, and fails beyond 4 MiB.
+    /// Reads a file in the container by its absolute path. Fails if the file exceeds 4 MiB.
     pub read: &'a dyn Fn(&Path) -> io::Result<Vec<u8>>,
 }
 
@@ -71,35 +73,35 @@ impl Debug for ApplicationSource<'_> {
 /// An application that is ready to run.
 #[derive(Debug)]
 pub struct Application {
-    /// From 1 to 64 components. The router names them by their index.
+    /// Between 1 and 64 components. The router refers to them by index.
     pub components: Vec<Component>,
-    /// The router.
+    /// Routes requests to and from the components.
     pub router: Arc<dyn Router>,
     /// The TCP ports to serve.
     pub ports: Vec<u16>,
-    /// A sentence for each setting that has no effect. The first 16 become Events of the pod, and
-    /// the log has all.
+    /// A message for each setting that has no effect. All are logged, and the first 16 also become
+    /// Events of the pod.
     pub ignored: Vec<String>,
 }
 
-/// One component of an application. It exports a handler of `wasi:http`.
+/// One component of an application. It must export a `wasi:http` handler.
 pub struct Component {
-    /// Its name, for messages.
+    /// The component's name, as shown in messages.
     pub name: String,
-    /// The digest of its program among the image's files.
+    /// The digest of the image file that contains the component's program.
     pub program: String,
-    /// The folder that it sees as a read-only `/`. `None`: it has no files.
+    /// The directory that the component sees as a read-only `/`, or `None` if it has no files.
     pub root: Option<PathBuf>,
-    /// Its environment.
+    /// The component's environment variables.
     pub env: Vec<(String, String)>,
-    /// The values that interfaces for configuration give it, in place of the container's
-    /// environment.
+    /// The values that configuration interfaces return to the component, in place of the
+    /// container's environment.
     pub variables: Vec<(String, String)>,
-    /// The buckets of the key-value store that it may open.
+    /// The key-value buckets that the component may open.
     pub buckets: BTreeSet<String>,
 }
 
-/// Leaves out the values, which may be of Secrets.
+/// Omits the values, which may come from Secrets.
 impl Debug for Component {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Component")
@@ -112,48 +114,50 @@ impl Debug for Component {
 /// The router's choice for a request.
 #[derive(Debug)]
 pub enum Route {
-    /// The component with this index.
+    /// Send the request to the component with this index.
     Component(usize),
-    /// The router itself.
+    /// Respond directly, without calling a component.
     Answer(Response<Bytes>),
 }
 
-/// A use of the network that is no HTTP request.
+/// A use of the network other than an HTTP request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SocketUse<'a> {
-    /// A connection to an address or to a name that led there, and the port.
+    /// A TCP connection to a host and port. The host is an address, or a name that resolved to it.
     Tcp(&'a str, u16),
-    /// The same for a datagram.
+    /// A UDP datagram to a host and port, in the same form as for TCP.
     Udp(&'a str, u16),
-    /// The lookup of a name.
+    /// A DNS lookup of a name.
     Lookup(&'a str),
 }
 
-/// Decides about the requests to and from an application's components. No method may block.
+/// Routes and authorizes the traffic to and from an application's components. Its methods must not
+/// block.
 ///
-/// The pod's annotation `coracle.dev/allowed-hosts` holds as well for all that leaves the pod.
+/// The pod's `coracle.dev/allowed-hosts` annotation also applies to all traffic that leaves the
+/// pod.
 pub trait Router: Debug + Send + Sync {
-    /// Routes a client's request, and may change its head. The request names a host in its URI or
-    /// in `Host`.
+    /// Routes a client's request, and may modify its head. The request always has a host, in either
+    /// its URI or its `Host` header.
     fn incoming(&self, request: &mut Parts, client: SocketAddr) -> Route;
 
-    /// Routes a component's request. `None`: it goes to the network. Its host is empty if the guest
-    /// named none.
+    /// Routes a request made by a component. Returns `None` to send it to the network. The
+    /// request's host is empty if the guest did not give one.
     ///
     /// # Errors
     ///
-    /// A sentence for the log, when the component may not send it.
+    /// Returns a message for the log if the component may not send the request.
     fn outgoing(&self, component: usize, request: &mut Parts) -> Result<Option<Route>, String>;
 
-    /// Checks a component's use of a socket, also inside its pod.
+    /// Authorizes a component's use of a socket, including use within its own pod.
     ///
     /// # Errors
     ///
-    /// A sentence for the log, when the component may not.
+    /// Returns a message for the log if the use is not allowed.
     fn socket(&self, component: usize, wanted: SocketUse<'_>) -> Result<(), String>;
 }
 
-/// The program after the first format that converts it.
+/// Converts a program with the first format that applies to it.
 pub(crate) fn adapted(formats: &[Arc<dyn ApplicationFormat>], program: &[u8]) -> Option<Vec<u8>> {
     formats.iter().find_map(|format| format.adapt(program))
 }

@@ -1,9 +1,8 @@
-//! Tracks the requests of a connection, to know whether an ending service leaves a begun request
-//! unanswered.
+//! Tracks a connection's requests, to tell whether a terminating service left one unanswered.
 //!
-//! HTTP has no word for "I have not seen your request" when a server closes an idle connection just
-//! as the next request comes. In one process there can be one:
-//! [`Drained`](coracle_runtime::Drained), which this decides about.
+//! When a server closes an idle connection just as the next request arrives, HTTP cannot tell the
+//! client that the request was never seen. Within one process,
+//! [`Drained`](coracle_runtime::Drained) can. This module decides when it applies.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -23,39 +22,41 @@ use tokio::sync::Notify;
 use tokio::time::timeout;
 use wasmtime_wasi_http::{Error, WasiBody};
 
-/// How much is read of a request's body that the guest leaves unread, so that the connection can go
-/// on: Go's own figure.
+/// How much of an unread request body is discarded so that the connection can be reused. Go uses
+/// the same limit.
 const UNREAD_MAX: usize = 256 << 10;
-/// How long that rest may take. A client that never sends it would otherwise keep its connection.
+/// The time allowed for discarding an unread body. Without a limit, a client that never sends it
+/// would hold its connection forever.
 const UNREAD_WAIT: Duration = Duration::from_mins(1);
 
 /// The requests of one connection. The connection's own task updates them and closes the
 /// connection, so an observer of the close sees their final state.
 #[derive(Debug, Default)]
 pub(crate) struct Exchanges {
-    /// Request bodies that are not read to their end, and requests that are not answered to the
-    /// end.
+    /// The number of request bodies not yet fully read, plus the number of responses not yet fully
+    /// sent.
     open: AtomicUsize,
-    /// The service ends.
+    /// Whether the service is terminating.
     ending: AtomicBool,
-    /// The client expects the close: it was told of it or asked for it; or an answer broke off.
+    /// Whether the client expects the close, because it was announced, the client asked for it, or
+    /// a response was cut short.
     expected: AtomicBool,
-    /// The client has let the connection go.
+    /// Notified when the client drops the connection.
     left: Notify,
 }
 
 impl Exchanges {
-    /// The client reads and writes no more.
+    /// Records that the client has stopped reading and writing.
     pub(crate) fn leave(&self) {
         self.left.notify_one();
     }
 
-    /// Ends when it does.
+    /// Waits until the client has left.
     pub(crate) async fn left(&self) {
         self.left.notified().await;
     }
 
-    /// A request begins.
+    /// Records the start of a request.
     pub(crate) fn begin<B>(self: &Arc<Self>, request: &Request<B>) -> Exchange {
         self.open.fetch_add(1, Ordering::AcqRel);
         let asks = |value: &http::HeaderValue| {
@@ -78,7 +79,7 @@ impl Exchanges {
         }
     }
 
-    /// The request's body.
+    /// Wraps a request's body, which counts as open until it has been read to the end.
     pub(crate) fn request(self: &Arc<Self>, body: Source) -> Asked {
         let exchanges = (!body.is_end_stream()).then(|| {
             self.open.fetch_add(1, Ordering::AcqRel);
@@ -90,13 +91,13 @@ impl Exchanges {
         }
     }
 
-    /// The service begins to end: before the connection does.
+    /// Records that the service is terminating. Call this before closing the connection.
     pub(crate) fn drain(&self) {
         self.ending.store(true, Ordering::Release);
     }
 
-    /// Whether the connection was closed because its service ends, behind whole answers and before
-    /// a request was begun, and the client cannot know.
+    /// Returns whether the terminating service closed the connection between requests, without the
+    /// client expecting it.
     pub(crate) fn are_drained(&self) -> bool {
         self.ending.load(Ordering::Acquire)
             && !self.expected.load(Ordering::Acquire)
@@ -104,7 +105,7 @@ impl Exchanges {
     }
 }
 
-/// A request that was begun. Dropped before it was answered to the end, it has broken off.
+/// A request in progress. If it is dropped before the whole response is sent, it counts as aborted.
 #[derive(Debug)]
 pub(crate) struct Exchange {
     exchanges: Arc<Exchanges>,
@@ -113,7 +114,7 @@ pub(crate) struct Exchange {
 }
 
 impl Exchange {
-    /// Its response, at the moment at which it is sent.
+    /// Wraps the response. Call this just before sending it.
     pub(crate) fn response(mut self, response: Response<WasiBody>) -> Response<Answered> {
         if self.exchanges.ending.load(Ordering::Acquire) {
             // From now on every response says `connection: close`.
@@ -123,6 +124,7 @@ impl Exchange {
             response.status(),
             StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED
         );
+        // hyper does not poll the body of such a response, so mark it complete here.
         self.answered = self.head || bodyless || response.body().is_end_stream();
         response.map(|body| Answered {
             body: WakeOnEnd::new(body),
@@ -183,14 +185,14 @@ impl Body for Source {
 /// The body of a request.
 #[derive(Default)]
 pub(crate) struct Asked {
-    /// Present until the drop.
+    /// Taken only in `drop`.
     body: Option<Source>,
     /// Present until the body is read to its end.
     exchanges: Option<Arc<Exchanges>>,
 }
 
 impl Asked {
-    /// The body of an HTTP/2 stream. Its connection goes on without the unread rest.
+    /// Wraps the body of an HTTP/2 stream, whose connection is unaffected by an unread remainder.
     pub(crate) fn of_stream(body: Incoming) -> Self {
         Self {
             body: Some(Source::Connection(body)),
@@ -231,22 +233,22 @@ impl Body for Asked {
     }
 }
 
-/// A body that the guest leaves unread is read to its end. If it were dropped, the connection would
-/// be closed behind the answer, and a client that has not been told would lose its next request.
+/// Discards the rest of a body that the guest left unread. Otherwise the connection would close
+/// after the response without warning, and the client would lose its next request.
 impl Drop for Asked {
     fn drop(&mut self) {
         let (Some(exchanges), Some(body)) = (self.exchanges.take(), self.body.take()) else {
             return;
         };
-        // Without one the runtime is going, and its connections with it.
+        // Without a handle, the runtime is shutting down and its connections are closing anyway.
         let Ok(handle) = Handle::try_current() else {
             return;
         };
         // The task must not hold an `Asked`. A runtime that shuts down drops each new task, and
         // that drop would spawn the next.
         handle.spawn(async move {
-            // If the rest is too long or too late, the connection ends with this request and does
-            // not count as drained.
+            // If the rest is too long or too slow, the connection closes after this request and
+            // does not count as drained.
             if timeout(UNREAD_WAIT, discard(body)).await == Ok(true) {
                 exchanges.open.fetch_sub(1, Ordering::AcqRel);
             }
@@ -316,7 +318,7 @@ mod tests {
     use super::*;
     use crate::cpu::wakes::Noted;
 
-    /// A client that sends its next request while the end of an answer is written to it.
+    /// A client that sends its next request while the end of a response is being written to it.
     #[derive(Default)]
     struct Eager {
         answers: Arc<AtomicUsize>,

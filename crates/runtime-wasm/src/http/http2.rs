@@ -19,9 +19,10 @@ use wasmtime_wasi_http::{Error, WasiBody};
 pub(crate) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// The concurrent requests of one connection.
 const STREAMS_MAX: u32 = 128;
-/// The bytes that the node buffers for a request's head, and for each of its bodies.
+/// The number of bytes that the node buffers for a request's headers, and for each of the request
+/// and response bodies.
 const BUFFER_BYTES: u32 = 64 << 10;
-/// How long a client may be silent before a ping, and how long it has for the answer.
+/// How long a client may be silent before it is pinged, and how long it then has to reply.
 const PING_AFTER: Duration = Duration::from_secs(30);
 const PING_WAIT: Duration = Duration::from_secs(20);
 
@@ -31,7 +32,7 @@ pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
-/// The server of one connection.
+/// Configures the HTTP/2 server for one connection.
 pub(crate) fn server() -> Builder<TokioExecutor> {
     let mut builder = Builder::new(TokioExecutor::new());
     builder
@@ -40,14 +41,15 @@ pub(crate) fn server() -> Builder<TokioExecutor> {
         .max_header_list_size(BUFFER_BYTES)
         .max_send_buf_size(BUFFER_BYTES as usize)
         .initial_stream_window_size(BUFFER_BYTES)
-        // Each stream has its room, so an unread body stalls no other.
+        // The connection window covers every stream's window, so an unread body cannot stall other
+        // streams.
         .initial_connection_window_size(BUFFER_BYTES * STREAMS_MAX)
         .keep_alive_interval(PING_AFTER)
         .keep_alive_timeout(PING_WAIT);
     builder
 }
 
-/// A stream from its start, after the HTTP/1.1 server has read its first bytes.
+/// Rewinds a stream by prepending the bytes that the HTTP/1.1 server has already read.
 pub(crate) fn rewound(
     read: Bytes,
     stream: impl AsyncRead + AsyncWrite,
@@ -56,15 +58,15 @@ pub(crate) fn rewound(
     TokioIo::new(tokio::io::join(Cursor::new(read).chain(from), to))
 }
 
-/// The body of a response that may leave over HTTP/2. It keeps the request's permit.
+/// The body of a response that may be sent over HTTP/2. It holds the request's permit.
 pub(crate) struct Admitted {
     body: WasiBody,
     _permit: Option<OwnedSemaphorePermit>,
 }
 
 impl Admitted {
-    /// Drops a body that the response must not have. Only hyper's HTTP/1.1 server does that by
-    /// itself.
+    /// Wraps a response, and drops its body if it must not have one. hyper does that by itself only
+    /// for HTTP/1.1.
     pub(crate) fn response(
         response: Response<WasiBody>,
         is_head: bool,

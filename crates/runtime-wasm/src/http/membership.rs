@@ -1,4 +1,4 @@
-//! The place of a component in its application, as its guests' calls need it.
+//! A component's place in its application, which its guests need for outgoing calls.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock, Weak};
@@ -18,7 +18,7 @@ pub(crate) trait Components: Send + Sync {
     ) -> BoxFuture<'static, Response<WasiBody>>;
 }
 
-/// What the components of one container share.
+/// The routing state that a container's components share.
 #[derive(Debug)]
 pub(crate) struct Routing {
     pub(crate) router: Arc<dyn Router>,
@@ -26,7 +26,7 @@ pub(crate) struct Routing {
     pub(crate) running: OnceLock<Weak<dyn Components>>,
 }
 
-/// One component.
+/// A component's identity and permissions within its application.
 #[derive(Debug)]
 pub(crate) struct Membership {
     pub(crate) routing: Arc<Routing>,

@@ -1,4 +1,5 @@
-//! HTTP requests of guests: through the host's dialer, never through the operating system.
+//! Outgoing HTTP requests from guests. They use the host's dialer, and never the operating system
+//! directly.
 
 mod client;
 
@@ -12,7 +13,8 @@ use wasmtime_wasi_http::{Error, RequestOptions, WasiBody, WasiHttpHooks};
 pub(crate) use self::client::HttpClient;
 use crate::wasi::sockets::GuestNetwork;
 
-/// The longest host of a request, in bytes: that of a DNS name with its final dot.
+/// The maximum length of a request's host, in bytes. This fits the longest DNS name with its
+/// trailing dot.
 const HOST_MAX: usize = 254;
 
 type Worker = Box<dyn Future<Output = Result<(), Error>> + Send>;
@@ -47,7 +49,7 @@ async fn send(net: GuestNetwork, mut request: Request<WasiBody>, options: Reques
             })?;
         request = Request::from_parts(head, body);
         if let Some(route) = route {
-            // The permit also bounds a component that calls itself without an end.
+            // The permit also stops a component that calls itself endlessly.
             let permit = net.pod.socket().ok_or(Error::ConnectionLimitReached)?;
             let running = component
                 .routing
@@ -68,6 +70,7 @@ async fn send(net: GuestNetwork, mut request: Request<WasiBody>, options: Reques
     } else {
         Transport::Http
     };
+    // The list of allowed hosts does not apply to the pod's own addresses.
     let is_own = to.host == "localhost"
         || to
             .host
@@ -81,7 +84,7 @@ async fn send(net: GuestNetwork, mut request: Request<WasiBody>, options: Reques
     {
         return Err(Error::HttpRequestDenied);
     }
-    // A request holds buffers of the host, as a socket does.
+    // A request holds host buffers, so it counts toward the same limit as a socket.
     let permit = net.pod.socket().ok_or(Error::ConnectionLimitReached)?;
     let client = net.platform.http.get_or_init(|| {
         HttpClient::new(

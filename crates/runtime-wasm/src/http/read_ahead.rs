@@ -1,5 +1,5 @@
-//! A client's own stream under HTTP. It is read a little ahead, so that a connection that breaks is
-//! seen while a request is under way.
+//! Wraps a client's stream for the HTTP server. It reads slightly ahead, so that a broken
+//! connection is noticed while a request is in progress.
 
 use std::io;
 use std::pin::Pin;
@@ -9,20 +9,20 @@ use std::task::{Context, Poll, ready};
 use coracle_runtime::ByteStream;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// Bytes that are read ahead.
+/// The size of the read-ahead buffer, in bytes.
 const AHEAD: usize = 8 << 10;
 
-/// The stream, as hyper wants it. Only one task uses the lock, so it never blocks.
+/// Adapts the client's stream for hyper. Only one task uses the lock, so it never blocks.
 pub(crate) struct Line(Arc<Mutex<Inner>>);
 
 struct Inner {
-    /// `None`: it was given back.
+    /// `None` once the stream has been given back.
     client: Option<ByteStream>,
     /// The read-ahead buffer, and its unconsumed part.
     bytes: Box<[u8]>,
     from: usize,
     to: usize,
-    /// The client sends no more.
+    /// Whether the client has closed its write half.
     ended: bool,
 }
 
@@ -38,8 +38,8 @@ impl Line {
         })))
     }
 
-    /// Ends when the connection breaks. A client that only sends no more may still wait for its
-    /// answer.
+    /// Completes when the connection breaks. A half-close does not count, because the client may
+    /// still be waiting for its response.
     ///
     /// Poll this on every wake-up of its task, before the reader: a stream wakes only its last
     /// poller.
@@ -56,7 +56,7 @@ impl Line {
         })
     }
 
-    /// The client's stream, and the unconsumed bytes read from it.
+    /// Returns the client's stream, along with any bytes that were read from it but not consumed.
     pub(crate) fn give_back(&self) -> Option<(ByteStream, Vec<u8>)> {
         let mut inner = lock(&self.0);
         let rest = inner.bytes[inner.from..inner.to].to_vec();

@@ -1,13 +1,14 @@
-//! Instances of a `wasi:http` 0.3 service: each answers many requests, several at one time, and
-//! goes when it has nothing to do.
+//! The instance pool of a `wasi:http` 0.3 service. Each instance handles many requests, several at
+//! a time, and exits when it is idle.
 //!
-//! Requests wait in one queue for a free instance, which is idle or waiting. The pool adds an
-//! instance if none is free, or if a free one is busy again at the end of its slice. An instance
-//! whose client leaves early takes no more requests, because the runtime cannot cancel that work
-//! alone. It ends when its tasks have ended, within [`LINGER_MAX`].
+//! Requests wait in a single queue for a free instance, meaning one that is idle or waiting. The
+//! pool adds an instance if none is free, or if a free one turns out to be busy at the end of its
+//! slice. If a client disconnects early, its instance takes no more requests, because the runtime
+//! cannot cancel the work of just one request. That instance exits when its tasks finish, or after
+//! [`LINGER_MAX`] at the latest.
 //!
-//! Requests of one instance take turns only where the guest lets them: one that computes for long
-//! holds up those that its instance has taken.
+//! The requests of one instance interleave only where the guest yields, so a long computation
+//! delays the other requests that the instance has taken.
 //!
 //! `wasmtime_wasi_http::handler::ProxyHandler` has a similar queue. In version 48 it cannot replace
 //! this module:
@@ -47,33 +48,34 @@ use crate::cpu::slices;
 use crate::cpu::wakes::Notes;
 use crate::http::exchange::Asked;
 
-/// Requests that an instance answers in its life, as in `wasmtime serve`.
+/// The number of requests that an instance handles in its lifetime, as in `wasmtime serve`.
 const REQUESTS_MAX: usize = 128;
-/// The concurrent requests of an instance, as in `wasmtime serve`.
+/// The maximum number of concurrent requests per instance, as in `wasmtime serve`.
 const AT_ONCE_MAX: usize = 16;
-/// How long one stays that has nothing to do: the same.
+/// How long an idle instance is kept, as in `wasmtime serve`.
 const IDLE_MAX: Duration = Duration::from_secs(1);
-/// How long the tasks of answered requests may go on after a client has left early and no other
-/// client remains. Without a bound, a guest that ignores failed writes would keep an instance for
-/// each such client.
+/// How long the background tasks of finished requests may keep running once a client has
+/// disconnected early and no other client remains. Without a limit, a guest that ignores failed
+/// writes would keep one instance alive per such client.
 const LINGER_MAX: Duration = Duration::from_mins(5);
-/// The time slices that an instance may use up before its queued requests go to another instance.
-/// Where the machine is busy, a thread that comes late uses up one or two.
+/// The number of full time slices after which an instance's queued requests go to another instance.
+/// On a busy machine, a thread that is scheduled late can use up one or two.
 const USED_UP_MAX: u32 = 5;
 
-/// Turns for which an instance counts as one with several requests after it last had more than one.
-/// Between two of them there may be one, or none.
+/// The number of polls for which an instance still counts as having several requests after it last
+/// did. This bridges the gaps between batches, when it has one request or none.
 const CROWDED_TURNS: u32 = 16;
 
-/// The instances of a service, and the requests that none of them has taken yet. These are bounded
-/// by the service's connections and streams.
+/// A service's instances, and the requests that none of them has taken yet. The service's limits on
+/// connections and streams also limit the queue.
 #[derive(Debug, Default)]
 pub(crate) struct Pool(Mutex<Waiting>);
 
 #[derive(Default)]
 struct Waiting {
     requests: VecDeque<Job>,
-    /// Instances that take the next request. The last one was busy last: its memory is at hand.
+    /// The instances that can take a request. The last one is preferred, because it ran most
+    /// recently and its memory is still warm.
     free: Vec<Arc<Worker>>,
 }
 
@@ -90,11 +92,12 @@ impl fmt::Debug for Waiting {
 #[derive(Debug, Default)]
 pub(crate) struct Worker {
     load: Mutex<Load>,
-    /// The guest was seen to wait since it took its last request.
+    /// Whether the guest has waited since it took its last request.
     waits: AtomicBool,
-    /// The instance trapped or was ended from outside.
+    /// Whether the instance trapped or was terminated.
     has_failed: AtomicBool,
-    /// It has answered a request since it last had no task, so a task of that request may run.
+    /// Whether the instance has sent a response since it last had no tasks. If so, that request may
+    /// have left a task running.
     has_answered: AtomicBool,
     /// Signals that no client waits for the instance's remaining work.
     abandoned: Notify,
@@ -102,20 +105,21 @@ pub(crate) struct Worker {
 
 #[derive(Debug, Default)]
 struct Load {
-    /// The open requests.
+    /// The number of open requests.
     taken: usize,
-    /// Requests in its life.
+    /// The number of requests taken in the instance's lifetime.
     given: usize,
-    /// It takes no more.
+    /// Whether the instance has stopped taking requests.
     closed: bool,
-    /// A client left before the end of its answer.
+    /// Whether a client disconnected before its response was complete.
     left: bool,
-    /// It has left the queue to other instances since it could last take a request.
+    /// Whether the instance has already handed the queue to other instances since it was last able
+    /// to take a request.
     withdrawn: bool,
     waker: Option<Waker>,
 }
 
-/// A request, with the channel for its answer and the instance that took it.
+/// A request, with the channel for its response and a record of which instance took it.
 pub(crate) struct Job {
     request: Request<Asked>,
     answer: oneshot::Sender<Result<Response<WasiBody>, ErrorCode>>,
@@ -125,7 +129,7 @@ pub(crate) struct Job {
 /// An instance's next action.
 #[expect(clippy::large_enum_variant, reason = "it is taken apart at once")]
 enum Next {
-    /// It begins with a request.
+    /// The instance starts on this request.
     Take(Job),
     /// The instance continues its current work.
     GoOn,
@@ -142,7 +146,7 @@ enum At {
     #[default]
     Queue,
     Instance(Arc<Worker>),
-    /// The request was cancelled or taken.
+    /// The request was canceled, or has finished.
     Nowhere,
 }
 
@@ -157,7 +161,7 @@ impl Location {
 pub(crate) struct Ticket {
     location: Arc<Location>,
     answer: oneshot::Receiver<Result<Response<WasiBody>, ErrorCode>>,
-    /// It was answered to the end.
+    /// Whether the response was delivered in full.
     finished: bool,
 }
 
@@ -175,7 +179,7 @@ impl Worker {
         self.load.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The client of a request is gone.
+    /// Records that a request's client is gone. `finished` says whether it got the whole response.
     fn leave(&self, finished: bool) {
         let mut load = self.load();
         let was_full = load.taken == AT_ONCE_MAX;
@@ -190,7 +194,7 @@ impl Worker {
         }
     }
 
-    /// Takes no more requests; false while some are open.
+    /// Stops taking requests if none is open. Returns whether the instance was idle.
     fn close_if_idle(&self) -> bool {
         let mut load = self.load();
         load.closed |= load.taken == 0;
@@ -201,8 +205,8 @@ impl Worker {
         self.load().closed
     }
 
-    /// Completes when the instance must end because its clients have left. Gives a line for the log
-    /// if tasks of answered requests may end with it.
+    /// Completes when the instance must be terminated because its clients have left. Returns a line
+    /// for the log if this may cut short the tasks of finished requests.
     pub(crate) async fn abandoned(&self) -> Option<String> {
         self.abandoned.notified().await;
         if !self.has_answered.load(Ordering::Acquire) {
@@ -234,7 +238,8 @@ impl Load {
 }
 
 impl Waiting {
-    /// Wakes an instance for the waiting requests. True if requests wait and no instance is free.
+    /// Wakes an instance for the queued requests. Returns `true` if requests are queued but no
+    /// instance is free.
     fn call(&self) -> bool {
         if self.requests.is_empty() {
             return false;
@@ -245,9 +250,10 @@ impl Waiting {
         })
     }
 
-    /// Leaves the queue to the other instances. True if the pool then needs another. An instance
-    /// does this once, or each of its polls would add an instance until the first new one has
-    /// started.
+    /// Hands the queue to the other instances, and returns whether the pool needs another one.
+    ///
+    /// An instance does this only once. Otherwise each of its polls would add an instance until the
+    /// first new one had started.
     fn withdraw(&self, worker: &Worker) -> bool {
         let withdrawn = std::mem::replace(&mut worker.load().withdrawn, true);
         !withdrawn && self.call()
@@ -265,7 +271,7 @@ impl Pool {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Leaves a request to the next instance that is free; true where there should be another
+    /// Queues a request for the next free instance. The flag is `true` if the pool needs another
     /// instance.
     pub(crate) fn ask(&self, request: Request<Asked>) -> (Ticket, bool) {
         let (answer, answered) = oneshot::channel();
@@ -284,18 +290,18 @@ impl Pool {
         (ticket, waiting.call())
     }
 
-    /// Whether there is more than one request that an instance is at or could take.
+    /// Returns whether an instance's open requests and the queued ones add up to more than one.
     fn is_crowded(&self, worker: &Worker) -> bool {
         let waiting = self.lock();
         waiting.requests.len() + worker.load().taken > 1
     }
 
-    /// Whether there are requests and no instance that is free.
+    /// Returns whether requests are queued but no instance is free.
     pub(crate) fn is_short(&self) -> bool {
         self.lock().call()
     }
 
-    /// An instance's next action, given whether it may take a request.
+    /// Decides an instance's next action, given whether it may take a request.
     fn next(&self, worker: &Arc<Worker>, may_take: bool) -> Next {
         let mut waiting = self.lock();
         waiting.forget(worker);
@@ -311,6 +317,7 @@ impl Pool {
         load.withdrawn = false;
         while let Some(job) = waiting.requests.pop_front() {
             let mut at = job.location.lock();
+            // The client dropped its ticket while the request was queued.
             if matches!(*at, At::Nowhere) {
                 continue;
             }
@@ -326,7 +333,8 @@ impl Pool {
         Next::GoOn
     }
 
-    /// An instance is gone, or at work for longer; true where there should be another.
+    /// Removes an instance that has exited or will be busy for a while. Returns whether the pool
+    /// needs another one.
     fn lose(&self, worker: &Arc<Worker>) -> bool {
         let mut waiting = self.lock();
         waiting.forget(worker);
@@ -335,20 +343,21 @@ impl Pool {
 
     /// Fails all waiting requests, because no instance can start.
     pub(crate) fn refuse(&self) {
+        // Take the requests out first, so that they are dropped after the lock is released.
         let refused = std::mem::take(&mut self.lock().requests);
         drop(refused);
     }
 }
 
 impl Ticket {
-    /// The instance's response; `None`: it ended without an answer.
+    /// Waits for the response. Returns `None` if the instance exited without responding.
     pub(crate) async fn answer(
         mut self,
         is_head: bool,
     ) -> Option<Result<Response<WasiBody>, ErrorCode>> {
         match (&mut self.answer).await {
             Ok(Ok(response)) => {
-                // The server reads no body of such a response.
+                // The server never reads the body of such a response.
                 self.finished = is_head
                     || matches!(response.status().as_u16(), 204 | 304)
                     || is_whole(response.body());
@@ -365,13 +374,13 @@ impl Ticket {
     }
 }
 
-/// Whether a client has all of a body. The server stops reading at `content-length`, and that is no
-/// client that leaves.
+/// Returns whether the client has received the whole body. The server stops polling at
+/// `content-length`, which must not be mistaken for a disconnect.
 fn is_whole(body: &WasiBody) -> bool {
     body.is_end_stream() || body.size_hint().exact() == Some(0)
 }
 
-/// The body of an answer, and the ticket until it was taken.
+/// A response body that holds its request's ticket until it is dropped.
 struct Taken {
     body: WasiBody,
     ticket: Ticket,
@@ -405,17 +414,17 @@ impl Body for Taken {
     }
 }
 
-/// A guest's future that says when it waits, and when it no longer does.
+/// Wraps a guest's future to track whether the guest is waiting or busy.
 pub(crate) struct Seen<F, B> {
     guest: Pin<Box<F>>,
     worker: Arc<Worker>,
     service: B,
     notes: Notes,
-    /// Slices that it used up since it last waited.
+    /// The number of slices that the guest has used up since it last waited.
     used_up: u32,
     /// Slices that ended for any reason since the guest last waited.
     ended: u32,
-    /// Turns for which it still counts as one with several requests.
+    /// The remaining polls for which the instance counts as having several requests.
     crowded: u32,
 }
 
@@ -444,13 +453,13 @@ impl<F, B: Busy> Seen<F, B> {
 impl<F: Future, B: Busy + Unpin> Future for Seen<F, B> {
     type Output = F::Output;
 
-    /// A guest that wakes itself has more work. It continues until its slice ends, so its output
-    /// leaves together. One that does not waits for something: it is polled once more, so that it
-    /// can take another request.
+    /// A guest that wakes itself has more work, so it continues until its slice ends and its output
+    /// is sent together. A guest that does not wake itself is waiting for something. It is polled
+    /// once more, so that it can take another request.
     ///
-    /// Batched requests cost less each. So an instance with several requests yields to its thread's
-    /// other tasks, which read requests. Other threads look for work meanwhile. For a single
-    /// request, that would only take the CPU from the answering thread.
+    /// Requests are cheaper in batches. An instance with several requests therefore yields to its
+    /// thread's other tasks, which read more requests, while other threads look for work. With a
+    /// single request, that would only take CPU time from the thread that is responding.
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<F::Output> {
         let is_crowded = self.service.pool().is_crowded(&self.worker);
         self.crowded = if is_crowded {
@@ -499,13 +508,12 @@ impl<F: Future, B: Busy + Unpin> Future for Seen<F, B> {
 
 /// A service as its instances see it.
 pub(crate) trait Busy: Send + Sync {
-    /// Its instances.
     fn pool(&self) -> &Pool;
-    /// Makes another instance, if there may be one.
+    /// Starts another instance, if the limits allow it.
     fn more(&self);
 }
 
-/// A service for tests, which counts how often another instance was wanted.
+/// A test service that counts how often another instance was requested.
 #[cfg(test)]
 #[derive(Debug, Default)]
 pub(crate) struct Counted {
@@ -524,7 +532,8 @@ impl Busy for Arc<Counted> {
     }
 }
 
-/// An instance at work. However it ends, its queued requests go to other instances.
+/// A guard for a running instance. However the instance exits, its queued requests go to other
+/// instances.
 pub(crate) struct AtWork<B: Busy> {
     pub(crate) worker: Arc<Worker>,
     pub(crate) service: B,
@@ -539,7 +548,7 @@ impl<B: Busy> Drop for AtWork<B> {
     }
 }
 
-/// Makes the instance, and has it answer until it goes.
+/// Creates an instance, and has it handle requests until it exits.
 pub(crate) async fn work(
     mut store: Store<Guest>,
     service: ServicePre<Guest>,
@@ -549,7 +558,7 @@ pub(crate) async fn work(
     let service = match service.instantiate_async(&mut store).await {
         Ok(service) => service,
         Err(error) => {
-            // Another one would fail, too.
+            // Another instance would fail in the same way, so fail the queued requests.
             busy.pool().refuse();
             return Err(error);
         }
@@ -562,8 +571,8 @@ pub(crate) async fn work(
     worked.flatten().inspect(|()| failing.disarm())
 }
 
-/// Marks an instance as failed when it is dropped, which happens before the store and its bodies
-/// are.
+/// Marks an instance as failed when dropped. It must be dropped before the store, so that response
+/// bodies see the flag when they end.
 struct Failing<'a>(Option<&'a Worker>);
 
 impl Failing<'_> {
@@ -588,7 +597,7 @@ async fn answer_all(
 ) -> wasmtime::Result<()> {
     let function = *service.wasi_http_handler().func_handle().func();
     let mut under_way = FuturesUnordered::new();
-    // One timer serves the instance's whole life, and is checked when it fires.
+    // Use one timer for the instance's whole life, and recheck the deadline when it fires.
     let mut timer = pin!(tokio::time::sleep(IDLE_MAX));
     let mut idle_since = None;
     poll_fn(|cx| {
@@ -596,10 +605,13 @@ async fn answer_all(
         loop {
             if let Poll::Ready(Some(answered)) = under_way.poll_next_unpin(cx) {
                 answered?;
-                // It may live long and never end a time slice.
+                // Charge here too, because the instance may live long without ever finishing a time
+                // slice.
                 accessor.with(|mut access| charge_fuel(access.as_context_mut()))?;
                 continue;
             }
+            // Take another request only while the current ones are waiting, or it would queue
+            // behind a busy guest.
             let may_take = (under_way.is_empty() || worker.waits.load(Ordering::Acquire))
                 && accessor
                     .poll_ready_for_concurrent_call(function, cx)
@@ -623,8 +635,8 @@ async fn answer_all(
                 if worker.close_if_idle() {
                     return Poll::Ready(Ok(()));
                 }
-                // A client still reads a response. Its end wakes an instance that takes no more
-                // requests.
+                // A client is still reading a response. A closed instance is woken when that
+                // finishes.
                 idle_since = None;
                 if worker.is_closed() {
                     return Poll::Pending;
@@ -638,10 +650,10 @@ async fn answer_all(
     .await
 }
 
-/// Whether a request was read without trouble.
+/// Resolves to whether a request's body was read successfully.
 type Sent = Pin<Box<dyn Future<Output = Result<(), wasmtime_wasi_http::Error>> + Send>>;
 
-/// Has the guest answer one request.
+/// Has the guest handle one request.
 async fn answer(
     accessor: &Accessor<Guest>,
     service: &Service,
@@ -675,7 +687,7 @@ mod tests {
         Request::new(Asked::default())
     }
 
-    /// The job that a free worker takes.
+    /// Returns the job that a free worker takes.
     fn takes(pool: &Pool, worker: &Arc<Worker>) -> Option<Job> {
         match pool.next(worker, true) {
             Next::Take(job) => Some(job),
@@ -690,10 +702,10 @@ mod tests {
         let (_first, short) = pool.ask(request());
         assert!(short);
         assert!(takes(&pool, &worker).is_some() && takes(&pool, &worker).is_none());
-        // Now it waits for more.
+        // The worker is now waiting for more requests.
         let (_second, short) = pool.ask(request());
         assert!(!short);
-        // It may be busy after all, and then the pool needs another.
+        // If the worker turns out to be busy, the pool needs another.
         assert!(matches!(pool.next(&worker, false), Next::CallAnother));
         let other = Arc::<Worker>::default();
         assert!(takes(&pool, &other).is_some() && !pool.is_short());

@@ -46,26 +46,27 @@ use crate::network::{HttpService, pipe};
 use crate::shared::Shared;
 use crate::wasi::panics;
 
-/// The port of a service whose container names none.
+/// The port of a service whose container declares none.
 const DEFAULT_PORT: u16 = 8080;
-/// The most connections of one service at one time; each holds two buffers of 64 KiB at most.
+/// The maximum number of concurrent connections per service. Each holds at most two 64 KiB buffers.
 const CONNECTIONS_MAX: u32 = 1_024;
-/// The most requests of one service at one time over all its HTTP/2 connections.
+/// The maximum number of concurrent requests per service, across all its HTTP/2 connections.
 const STREAMS_MAX: usize = 1_024;
 
-/// The longest wait for a request head, including idle time. Other servers use the same value.
+/// The maximum time to wait for a request's headers, including idle time. Other servers use the
+/// same value.
 const HEAD_MAX: Duration = Duration::from_secs(75);
 
-/// How long the end of a failed service waits for its connections to close.
+/// How long a failed service waits for its connections to close.
 const CLOSE_MAX: Duration = Duration::from_secs(1);
 
 /// How a service treats its connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Phase {
     Serving,
-    /// Each connection ends after its current request.
+    /// Each connection closes after its current request.
     Draining,
-    /// Everything ends now.
+    /// All connections close immediately.
     Closed,
 }
 
@@ -73,21 +74,22 @@ enum Phase {
 pub(crate) struct Service {
     shared: Arc<Shared>,
     container: Arc<Container>,
-    /// The instances of a handler that are reused.
+    /// The reusable instances of a WASI 0.3 handler.
     pool: Pool,
     /// The components of an application. They have no ports, and share this service's permits,
-    /// phase and end.
+    /// phase and exit.
     components: Vec<Arc<Service>>,
     instances: Arc<Instances>,
-    /// A task is waiting for the permit of another instance.
+    /// Whether a task is already waiting for a permit to start another instance.
     waits_for_permit: AtomicBool,
     phase: watch::Sender<Phase>,
     connections: Arc<Semaphore>,
     clients: Arc<Clients>,
     streams: Arc<Semaphore>,
-    /// Its ports in the network of another runtime's sandbox, until it listens no more.
+    /// The ports that the service has opened in another runtime's sandbox. They close when it stops
+    /// listening.
     outside: Mutex<Vec<OpenPort>>,
-    /// A request ended in a way that ends the container.
+    /// Set when a request fails in a way that terminates the container.
     fatal: watch::Sender<Option<Exit>>,
 }
 
@@ -99,7 +101,7 @@ impl std::fmt::Debug for Service {
     }
 }
 
-/// Serves until the container is asked to end.
+/// Serves requests until the container is asked to stop.
 pub(crate) async fn serve(shared: &Arc<Shared>, container: &Arc<Container>) -> Exit {
     let service = Service {
         shared: Arc::clone(shared),
@@ -190,7 +192,7 @@ impl HttpService for Service {
                 sent: [&begun[..], &rest].concat(),
             })
         });
-        // Dropping this future ends the connection.
+        // Dropping the returned future closes the connection.
         let guard = AbortOnDrop(Some(task.abort_handle()));
         Ok(Box::pin(async move {
             let ended = task.await;
@@ -199,7 +201,7 @@ impl HttpService for Service {
         }))
     }
 
-    /// The request counts as a connection, so the service waits for it when it ends.
+    /// The request counts as a connection, so a terminating service waits for it.
     fn responder(self: Arc<Self>, from: Option<SocketAddr>) -> Option<Responder> {
         let permit = Arc::clone(&self.connections).try_acquire_owned().ok()?;
         Some(Box::new(move |request| {
@@ -224,7 +226,8 @@ impl Service {
         let ending = tokio::select! {
             ending = asked(&self.container, Ending::Interrupt) => ending,
             exit = self.failed() => {
-                // Each open request writes its path to the log before the log ends.
+                // Close the connections now, so that each open request logs its path before the log
+                // closes.
                 self.unserve();
                 self.close();
                 let _ = tokio::time::timeout(CLOSE_MAX, self.connections.acquire_many(CONNECTIONS_MAX)).await;
@@ -234,6 +237,8 @@ impl Service {
         if ending == Ending::Kill {
             return exit::killed();
         }
+        // Stop accepting connections, then drain. Each connection holds a permit, so acquiring them
+        // all waits for the last one.
         self.unserve();
         self.phase.send_replace(Phase::Draining);
         tokio::select! {
@@ -262,7 +267,7 @@ impl Service {
             .and_then(|exit| exit.clone());
         match exit {
             Some(exit) => exit,
-            // The sender is in `self`: this is not reached.
+            // Unreachable, because `self` owns the sender.
             None => std::future::pending().await,
         }
     }
@@ -271,8 +276,8 @@ impl Service {
         let _ = self.phase.subscribe().wait_for(|now| *now >= phase).await;
     }
 
-    /// Serves one connection. Returns the stream and its buffered bytes if the service ended before
-    /// it began that request.
+    /// Serves one connection. If the service shuts down between requests, returns the stream and
+    /// its buffered bytes, so that the next request is not lost.
     async fn connection<S>(
         self: Arc<Self>,
         stream: S,
@@ -298,7 +303,8 @@ impl Service {
             .timer(TokioTimer::new())
             .header_read_timeout(HEAD_MAX);
         let mut connection = builder.serve_connection(TokioIo::new(stream), service);
-        // A client's end of file may be a half-close, and hyper never learns of the full close.
+        // A client's EOF may be a half-close, and hyper never learns of the full close, so watch
+        // `left` as well.
         let ended = tokio::select! {
             biased;
             () = &mut left => return None,
@@ -320,8 +326,10 @@ impl Service {
         if exchanges.are_drained() {
             return Some((stream, read_buf));
         }
+        // An HTTP/2 client shows up as an HTTP/1.1 parse error, with the preface still in the
+        // buffer.
         if ended.is_some_and(|ended| ended.is_err()) && read_buf.starts_with(http2::PREFACE) {
-            // Boxed, so that other connections have no room for it.
+            // Boxed, so that HTTP/1.1 connections do not reserve space for this future.
             Box::pin(self.http2_connection(read_buf, Box::new(stream), from)).await;
         } else {
             let _ = stream.shutdown().await;
@@ -329,8 +337,8 @@ impl Service {
         None
     }
 
-    /// Serves a connection in HTTP/2. When the service ends, `GOAWAY` sends the client's next
-    /// requests to a new connection.
+    /// Serves an HTTP/2 connection. When the service shuts down, `GOAWAY` tells the client to send
+    /// its next requests over a new connection.
     async fn http2_connection(
         self: &Arc<Self>,
         read: Bytes,
@@ -365,7 +373,7 @@ impl Service {
         }
     }
 
-    /// Answers one request.
+    /// Handles one request.
     async fn respond(
         self: &Arc<Self>,
         request: Request<Asked>,
@@ -381,7 +389,7 @@ impl Service {
             .requests
             .fetch_add(1, Ordering::Relaxed);
         if let Some(application) = &self.container.application {
-            // Boxed, so that the requests of other services have no room for it.
+            // Boxed, so that requests to ordinary services do not reserve space for this future.
             Box::pin(self.respond_by_route(application, request, from)).await
         } else if self.reuses_instances() {
             self.respond_among_others(request).await
@@ -397,7 +405,7 @@ impl Service {
         )
     }
 
-    /// Answers one request with an instance that answers others, too.
+    /// Handles a request with a pooled instance.
     async fn respond_among_others(
         self: &Arc<Self>,
         mut request: Request<Asked>,
@@ -414,7 +422,7 @@ impl Service {
         outcome.answer(ticket.answer(is_head).await)
     }
 
-    /// Starts an instance that answers many requests.
+    /// Starts a pooled instance.
     fn start(self: &Arc<Self>, permit: Permit) {
         let code = self.container.program.code();
         let Some(Handler::Wasi3(handler)) = code.handler() else {
@@ -458,7 +466,7 @@ impl Service {
         });
     }
 
-    /// Answers one request with an instance of its own. Without a permit it waits for one.
+    /// Handles a request with a fresh instance. Waits for a permit if none is given.
     async fn respond_alone(
         self: &Arc<Self>,
         request: Request<Asked>,
@@ -496,7 +504,7 @@ impl Service {
                 () = guest => {}
             }
         });
-        // A client that goes away before its answer takes the guest with it.
+        // If the client disconnects before the response arrives, abort the guest.
         let guard = AbortOnDrop(Some(task.abort_handle()));
         let answer = receiver.await.ok();
         if answer.is_some() {
@@ -516,8 +524,8 @@ impl Service {
         }
     }
 
-    /// Notes how a request failed: in the log, in an Event, and as the container's end if it was
-    /// over a limit.
+    /// Records a failed request in the log and in an Event. If the guest exceeded a limit, this
+    /// also terminates the container.
     fn broken(&self, error: &wasmtime::Error) -> Response<WasiBody> {
         self.container
             .stderr(&self.shared)
@@ -535,7 +543,8 @@ impl Busy for Arc<Service> {
         &self.pool
     }
 
-    /// Where the node runs as many instances as it may, the next one that ends makes room.
+    /// If the instance limit has been reached, this waits in the background until another instance
+    /// exits.
     fn more(&self) {
         if *self.phase.borrow() == Phase::Closed {
             return self.pool.refuse();
@@ -554,6 +563,7 @@ impl Busy for Arc<Service> {
             };
             service.waits_for_permit.store(false, Ordering::Release);
             match permit {
+                // An existing instance may have emptied the queue during the wait.
                 Some(permit) if service.pool.is_short() => service.start(permit),
                 Some(_) => {}
                 None => service.pool.refuse(),
@@ -580,8 +590,8 @@ impl Drop for AbortOnDrop {
 
 type Answer = oneshot::Sender<Result<Response<WasiBody>, ErrorCode>>;
 
-/// The instance of one request. Unless its handler returned, dropping it cuts the answer, so that
-/// the client can tell.
+/// The instance for one request. If it is dropped before its handler returns, it aborts the
+/// response, so that the client can tell that it is incomplete.
 struct Handling {
     store: Store<Guest>,
     has_returned: bool,
@@ -629,8 +639,8 @@ async fn handle(
     Ok(())
 }
 
-/// Puts the host that a request names into its address, where handlers of 0.3 look for it; false
-/// for an invalid host.
+/// Copies the `Host` header into the request's URI, where WASI 0.3 handlers look for it. Returns
+/// `false` if the host is invalid.
 fn name_host(request: &mut Request<Asked>) -> bool {
     let mut parts = request.uri().clone().into_parts();
     parts.scheme.get_or_insert(http::uri::Scheme::HTTP);

@@ -1,24 +1,24 @@
-//! The memory that a process can spare for compilations, and their reservations of it.
+//! Tracks the memory that the process can spare for compilations, and reserves it for them.
 //!
-//! The compiler allocates on the process's own heap, where nothing can stop it. So it starts only
-//! when its estimate fits.
+//! The compiler allocates on the process's own heap, where no limit can stop it. A compilation
+//! therefore starts only when its estimate fits.
 
 use tokio::sync::watch;
 
-/// Admits the compilations of all nodes of a process. It admits everything until the machine is
-/// measured.
+/// Admission control for the compilations of all nodes in a process. It admits everything until the
+/// first measurement of the machine.
 #[derive(Debug)]
 pub(crate) struct CompileMemory(watch::Sender<Room>);
 
 /// All amounts are bytes.
 #[derive(Clone, Copy, Debug)]
 struct Room {
-    /// What a compilation could get if no guest and no other program held memory.
+    /// The memory that a compilation could get if no guest or other program held any.
     most: u64,
-    /// What was left at the last measurement.
+    /// The memory that was free at the last measurement.
     free: u64,
-    /// The estimates of the running compilations. What they have allocated already counts twice,
-    /// which errs on the safe side.
+    /// The sum of the running compilations' estimates. Memory that they have already allocated is
+    /// counted twice, which errs on the safe side.
     reserved: u64,
 }
 
@@ -41,7 +41,7 @@ pub(crate) struct NeverFits {
     most: u64,
 }
 
-/// The memory of one running compilation, until it is dropped.
+/// The memory reserved for one running compilation. Dropping it releases the reservation.
 #[derive(Debug)]
 pub(crate) struct Reservation {
     room: watch::Sender<Room>,
@@ -57,8 +57,8 @@ impl CompileMemory {
         }))
     }
 
-    /// Takes a measurement: the bytes that a compilation could get on an idle node, and those that
-    /// it can get now.
+    /// Records a measurement: the bytes that a compilation could get on an idle node, and the bytes
+    /// that it can get now.
     pub(super) fn measured(&self, most: u64, free: u64) {
         self.0.send_modify(|room| {
             *room = Room {
@@ -77,7 +77,7 @@ impl CompileMemory {
             if fits {
                 room.reserved += bytes;
             }
-            // Less room wakes nobody.
+            // Do not notify waiters, since there is now less room rather than more.
             false
         });
         fits.then(|| Reservation {

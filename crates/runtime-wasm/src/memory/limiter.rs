@@ -1,5 +1,5 @@
-//! The memory limiter of an instance. It lets a growing guest wait while a killed guest gives its
-//! memory back.
+//! An instance's memory limiter. It makes a growing guest wait while a killed guest releases its
+//! memory.
 
 use std::time::Duration;
 
@@ -7,12 +7,13 @@ use crate::memory::{InstanceMemory, MemoryExceeded};
 
 use wasmtime::{ResourceLimiter as _, ResourceLimiterAsync};
 
-/// The longest wait. A killed guest ends within a time slice, unless a file call blocks it.
+/// The maximum time to wait. A killed guest exits within a time slice, unless it is blocked in a
+/// file call.
 const WAIT_MAX: Duration = Duration::from_secs(10);
-/// The interval between tries.
+/// The interval between retries.
 const RETRY: Duration = Duration::from_millis(5);
 
-/// An instance's memory as wasmtime's limiter of its store.
+/// Adapts [`InstanceMemory`] to wasmtime's async limiter.
 #[derive(Debug)]
 pub(crate) struct Limiter(pub(crate) InstanceMemory);
 

@@ -1,7 +1,7 @@
-//! The memory of all guests together. A guest pays before it touches a page, so the limit holds at
-//! any speed of growth.
+//! The total memory of all guests. A guest is charged before it touches a page, so the limit holds
+//! however fast it grows.
 //!
-//! At the limit this module does the work of the kernel's OOM killer, which would end the whole
+//! At the limit, this module stands in for the kernel's OOM killer, which would terminate the whole
 //! process.
 
 use std::cmp::Reverse;
@@ -11,30 +11,30 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use super::compilations::CompileMemory;
 use super::{MemoryAccount, MemoryExceeded, reserve};
 
-/// The memory that guests leave free when the machine runs short, and at most a sixteenth of the
-/// machine's.
+/// The memory that guests must leave free on the machine. On small machines it is capped at a
+/// sixteenth of the total.
 const FREE_BYTES: u64 = 64 << 20;
-/// The memory that the process is assumed to hold besides its guests, and at most an eighth of the
-/// machine's.
+/// The memory that the process is assumed to need besides its guests. On small machines it is
+/// capped at an eighth of the total.
 const OWN_BYTES: u64 = 256 << 20;
 
 /// The memory that all guests of a node hold, and its limit. The nodes of one process share it.
 #[derive(Debug)]
 pub struct NodeMemory {
-    /// The limit while the machine has room.
+    /// The configured limit, which applies as long as the machine has enough memory.
     most: u64,
     limit: AtomicU64,
     pub(super) used: AtomicU64,
-    /// The accounts of containers that can be killed. The lock also keeps two shortages from
-    /// choosing victims at once.
+    /// The accounts of containers that can be killed. The lock also keeps two threads from choosing
+    /// victims at the same time.
     killable: Mutex<Vec<Weak<MemoryAccount>>>,
-    /// The available bytes below which the node evicts pods.
+    /// The node evicts pods when fewer than this many bytes are available.
     eviction_threshold: u64,
     pub(crate) compilations: CompileMemory,
 }
 
 impl NodeMemory {
-    /// No memory in use, and at most `limit` bytes.
+    /// Creates an empty account with a limit of `limit` bytes.
     pub fn new(limit: u64) -> Self {
         Self {
             most: limit,
@@ -56,18 +56,18 @@ impl NodeMemory {
         }
     }
 
-    /// The bytes that guests can still get.
+    /// Returns the bytes that are still available to guests.
     pub fn available(&self) -> u64 {
         self.limit()
             .saturating_sub(self.used.load(Ordering::Relaxed))
     }
 
-    /// Lowers the limit while the process or other programs leave less room, and kills guests
-    /// beyond the new limit. From the first call on, a compilation starts only if it fits into the
-    /// room that the guests leave.
+    /// Lowers the limit while this process or other programs leave less room, and kills guests to
+    /// get under the new limit. After the first call, a compilation starts only if it fits in the
+    /// memory that the guests leave.
     ///
-    /// The arguments are bytes: the machine's memory, its available part, and the resident memory
-    /// of this process.
+    /// The arguments are in bytes: the machine's total memory, its available memory, and this
+    /// process's resident memory.
     pub fn follow_machine(&self, capacity: u64, available: u64, resident: u64) {
         // Guests may not have touched their pages yet, so the difference is only a lower bound of
         // the process's own memory.
@@ -100,13 +100,14 @@ impl NodeMemory {
 
     pub(super) fn add(&self, account: &Arc<MemoryAccount>) {
         let mut killable = self.killable();
+        // Prune dropped accounts only when the vector would otherwise grow.
         if killable.len() == killable.capacity() {
             killable.retain(|account| account.strong_count() > 0);
         }
         killable.push(Arc::downgrade(account));
     }
 
-    /// Charges bytes that `account` has counted already. With `overdraws`, memory that killed
+    /// Charges bytes that `account` has already counted. If `overdraws` is true, memory that killed
     /// guests still hold counts as free.
     pub(super) fn charge(
         &self,
@@ -131,8 +132,8 @@ impl NodeMemory {
         Ok(())
     }
 
-    /// Kills the guests furthest above their requests until `bytes` more will fit. If the turn
-    /// would come to `growing`, it kills none and returns false.
+    /// Kills the guests that are furthest above their requests until `bytes` more will fit. If
+    /// `growing` itself would be a victim, this kills nobody and returns `false`.
     fn make_room(&self, growing: Option<&MemoryAccount>, bytes: u64) -> bool {
         let killable = self.killable();
         let limit = self.limit();
@@ -146,6 +147,8 @@ impl NodeMemory {
         for account in killable.iter().filter_map(Weak::upgrade) {
             let used = account.used();
             let excess = account.excess();
+            // A guest that has already been killed is about to release its memory, so count that as
+            // freed.
             if account.killed().is_some() {
                 missing = missing.saturating_sub(used);
             } else if used > 0

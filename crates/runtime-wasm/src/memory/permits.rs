@@ -1,12 +1,12 @@
-//! Bounds a node's instances. One service gets at most half of the permits, so endless requests
-//! leave room for other services.
+//! Limits the number of instances on a node. One service gets at most half of the permits, so a
+//! flood of requests leaves room for other services.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Permits, each for one instance; there can be fewer from some time on.
+/// A supply of permits, one per instance. The total can be lowered later.
 #[derive(Debug)]
 pub(crate) struct Permits {
     free: Arc<Semaphore>,
@@ -29,7 +29,6 @@ impl Permits {
         }
     }
 
-    /// A permit, if there is one.
     pub(crate) fn try_acquire(&self) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.free).try_acquire_owned().ok()
     }
@@ -53,7 +52,7 @@ pub(crate) struct Instances {
     node: Arc<Permits>,
 }
 
-/// There may be one instance until this is dropped.
+/// Permission for one instance to exist.
 #[derive(Debug)]
 pub(crate) struct Permit {
     _own: OwnedSemaphorePermit,
@@ -61,7 +60,7 @@ pub(crate) struct Permit {
 }
 
 impl Instances {
-    /// For a new service.
+    /// Creates the permits for a new service.
     pub(crate) fn new(node: &Arc<Permits>) -> Self {
         Self {
             own: Permits::new(node.share()),
@@ -69,7 +68,6 @@ impl Instances {
         }
     }
 
-    /// A permit, if there is one.
     pub(crate) fn try_acquire(&self) -> Option<Permit> {
         Some(Permit {
             _own: self.own().try_acquire()?,
@@ -77,15 +75,18 @@ impl Instances {
         })
     }
 
-    /// Waits for a permit. `None`: the node stops.
+    /// Waits for a permit. Returns `None` if the node is shutting down.
     pub(crate) async fn acquire(&self) -> Option<Permit> {
+        // Acquire the service's own permit first, so that no node permit is held while waiting for
+        // it.
         Some(Permit {
             _own: self.own().acquire().await?,
             _node: self.node.acquire().await?,
         })
     }
 
-    /// The service's own, no more than its share of the node's current permits.
+    /// Returns the service's own permits, after capping them at its share of the node's current
+    /// total.
     fn own(&self) -> &Permits {
         self.own.lower_to(self.node.share());
         &self.own

@@ -1,7 +1,7 @@
-//! Bytes between a client and a guest: a bounded queue with a guest's end and a client's.
+//! A bounded byte queue between a client and a guest.
 //!
-//! The guest's end is a stream of WASI, the client's one of the port. A writer waits while the
-//! queue is full.
+//! The guest's end is a WASI stream, and the client's end is a stream of the `Runtime` port. A
+//! writer waits while the queue is full.
 
 use std::collections::VecDeque;
 use std::io;
@@ -14,19 +14,19 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use wasmtime_wasi::cli::{IsTerminal, StdinStream, StdoutStream};
 use wasmtime_wasi::p2::{InputStream, OutputStream, Pollable, StreamError, StreamResult};
 
-/// The most bytes that wait in a queue.
+/// The capacity of a queue, in bytes.
 const CAPACITY: usize = 64 << 10;
-/// The most that wait to be woken by one end: a guest may poll a stream many times.
+/// The maximum number of stored wakers, since a guest may poll one stream many times.
 const WAITERS_MAX: usize = 64;
 
-/// A queue; each clone is the same one.
+/// A handle to a byte queue. Clones share the queue.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Flow(Arc<Mutex<State>>);
 
 #[derive(Debug, Default)]
 struct State {
     bytes: VecDeque<u8>,
-    /// Nothing more will come.
+    /// The writer has closed the queue.
     ended: bool,
     /// The reader is gone.
     deaf: bool,
@@ -39,7 +39,8 @@ impl State {
             return;
         }
         if self.waiting.len() >= WAITERS_MAX {
-            // Woken for nothing, it asks again.
+            // Evict the oldest waker. After this spurious wake-up, its task polls and registers
+            // again.
             self.waiting.remove(0).wake();
         }
         self.waiting.push(waker.clone());
@@ -65,7 +66,7 @@ impl Flow {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Nothing more will be written.
+    /// Closes the queue for writing.
     pub(crate) fn end(&self) {
         let mut state = self.lock();
         state.ended = true;
@@ -79,13 +80,13 @@ impl Flow {
         state.changed();
     }
 
-    /// How much may be written now; `None`: the reader is gone.
+    /// Returns how many bytes can be written now, or `None` if the queue is closed.
     pub(crate) fn room(&self) -> Option<usize> {
         let state = self.lock();
         (!state.deaf && !state.ended).then(|| state.room())
     }
 
-    /// Writes without checking for room. The caller has checked.
+    /// Writes without checking for room, which is the caller's responsibility.
     pub(crate) fn put(&self, bytes: &[u8]) {
         let mut state = self.lock();
         if !state.deaf && !state.ended {
@@ -107,7 +108,7 @@ impl Flow {
         .await;
     }
 
-    /// Whether `bytes` fit or the reader is gone. Otherwise registers the waker.
+    /// Returns whether `bytes` fit or the queue is closed. If not, registers the waker.
     pub(crate) fn poll_room(&self, context: &Context<'_>, bytes: usize) -> bool {
         let mut state = self.lock();
         let there = state.deaf || state.ended || state.room() >= bytes;
@@ -117,7 +118,7 @@ impl Flow {
         there
     }
 
-    /// All that is in it.
+    /// Drains the queue.
     #[cfg(test)]
     pub(crate) fn taken(&self) -> Vec<u8> {
         self.lock().take(usize::MAX).to_vec()
@@ -226,7 +227,7 @@ impl futures_io::AsyncWrite for Attached {
 #[derive(Clone, Debug)]
 pub(crate) struct GuestIn {
     pub(crate) flow: Flow,
-    /// Whether the guest is to take it for a terminal.
+    /// Whether the guest sees this stream as a terminal.
     pub(crate) terminal: bool,
 }
 
@@ -292,8 +293,7 @@ impl AsyncRead for GuestIn {
 #[derive(Clone, Debug)]
 pub(crate) struct GuestOut {
     pub(crate) flow: Flow,
-    /// Whether the guest is to take it for a terminal, whose lines end with a carriage return as
-    /// well.
+    /// Whether the guest sees this stream as a terminal, in which case LF is converted to CRLF.
     pub(crate) terminal: bool,
 }
 
@@ -369,7 +369,7 @@ impl AsyncWrite for GuestOut {
         if !self.terminal {
             return self.flow.poll_put(context, bytes);
         }
-        // The end of a line takes two bytes.
+        // Each byte may be a newline, which takes two bytes as CRLF.
         if !self.flow.poll_room(context, 2) {
             return Poll::Pending;
         }

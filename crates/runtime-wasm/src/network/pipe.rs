@@ -1,4 +1,5 @@
-//! Byte streams: tokio's on this side of the port, `futures_io`'s on the other.
+//! Adapters between tokio's streams, which this crate uses, and the `futures_io` streams of the
+//! `Runtime` port.
 
 use std::io;
 use std::pin::Pin;
@@ -10,11 +11,11 @@ use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, ReadBuf};
 
 use crate::http::exchange::Exchanges;
 
-/// Bytes in flight each way before the writer waits.
+/// The number of bytes buffered in each direction before the writer blocks.
 const BUFFER: usize = 64 << 10;
 
-/// Two connected ends: one for the other side of the port, one for here, whose requests are
-/// counted.
+/// Creates a connected pair of streams: one for the client, and one for the service whose requests
+/// `exchanges` tracks.
 pub(crate) fn pair(exchanges: &Arc<Exchanges>) -> (ByteStream, DuplexStream) {
     let (stream, ours) = tokio::io::duplex(BUFFER);
     (
@@ -26,7 +27,7 @@ pub(crate) fn pair(exchanges: &Arc<Exchanges>) -> (ByteStream, DuplexStream) {
     )
 }
 
-/// A stream of ours as the port wants it.
+/// The client's end of a connection to a service.
 struct Outside {
     stream: DuplexStream,
     exchanges: Arc<Exchanges>,
@@ -48,6 +49,8 @@ impl futures_io::AsyncRead for Outside {
         let mut buffer = ReadBuf::new(bytes);
         ready!(Pin::new(&mut self.stream).poll_read(cx, &mut buffer))?;
         match buffer.filled().len() {
+            // Report `Drained` instead of EOF, so that the client knows that its request was never
+            // seen.
             0 if room > 0 && self.exchanges.are_drained() => Poll::Ready(Err(Drained.into())),
             read => Poll::Ready(Ok(read)),
         }
@@ -75,7 +78,7 @@ impl futures_io::AsyncWrite for Outside {
     }
 }
 
-/// A stream of the port as tokio and hyper want it.
+/// Adapts a [`ByteStream`] for tokio and hyper.
 pub(crate) struct Inside(pub(crate) ByteStream);
 
 impl AsyncRead for Inside {

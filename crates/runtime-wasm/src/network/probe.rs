@@ -1,4 +1,4 @@
-//! Probes, made through the same ports and the same dialer as everything else.
+//! Runs probes, using the same ports and dialer as all other traffic.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -39,7 +39,7 @@ impl Target {
     }
 }
 
-/// Makes a probe.
+/// Runs one probe.
 pub(crate) async fn probe(
     shared: Arc<Shared>,
     target: Target,

@@ -1,5 +1,5 @@
-//! Creates the container of an application: its format reads the description, and each component
-//! gets its own surroundings.
+//! Creates the container for an application. The format reads the description, and each component
+//! gets its own environment.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -27,17 +27,18 @@ use crate::volume::{Access, Mounts, PodDir, Preopen, Prepared};
 use crate::wasi::environment::Surroundings;
 use crate::wasi::stdio::Outputs;
 
-/// The most components of an application. The image store remembers as many programs of one image.
+/// The maximum number of components in an application. The image store tracks the same number of
+/// programs per image.
 const COMPONENTS_MAX: usize = 64;
-/// The most bytes of a description, and of a container's file that a format reads.
+/// The maximum size in bytes of a description, and of any container file that a format reads.
 const DOCUMENT_BYTES_MAX: u64 = 4 << 20;
-/// The most Events about ignored settings for one container.
+/// The maximum number of Events about ignored settings per container.
 const IGNORED_EVENTS_MAX: usize = 16;
-/// The most characters of a format's sentence, which may quote the image.
+/// The maximum number of characters in a format's message, which may quote the image's contents.
 const SENTENCE_CHARS_MAX: usize = 1_024;
 
 impl PodWorker {
-    /// The error is a sentence for the container's status.
+    /// Creates an application's container. The error is a message for the container's status.
     pub(super) async fn application(
         &self,
         sandbox: &Sandbox,
@@ -60,6 +61,7 @@ impl PodWorker {
             loaded.map_err(|why| format!("image {:?}: {why:.SENTENCE_CHARS_MAX$}", wanted.image))
         })
         .await?;
+        // Compile every component first, because that can update the account that they all share.
         let mut programs = Vec::new();
         for component in &application.components {
             let program = self
@@ -168,6 +170,7 @@ impl PodWorker {
             );
             components.push(Arc::new(component));
         }
+        // `load` guarantees at least one component.
         let first = Arc::clone(&programs[0]);
         let name = spec.id.container.clone();
         let mounts = Arc::clone(&prepared.mounts);
@@ -178,7 +181,7 @@ impl PodWorker {
         }))
     }
 
-    /// The program of a component.
+    /// Compiles a component's program, and checks that it exports an HTTP handler.
     async fn handler(
         &self,
         spec: &ContainerSpec,
@@ -198,7 +201,7 @@ impl PodWorker {
     }
 }
 
-/// Has the image's format read the application. It waits for the disk.
+/// Loads an application through the image's format. This blocks on disk I/O.
 fn load(
     shared: &Shared,
     image: &Image,
@@ -233,7 +236,8 @@ fn load(
     let description = description
         .and_then(whole)
         .map_err(|error| format!("its description: {error}"))?;
-    // Beside the containers' folders, because an image's files do not count as the pod's usage.
+    // Keep this outside the containers' directories, because an image's files do not count toward
+    // the pod's disk usage.
     let folder = dir
         .0
         .join("components")
@@ -260,6 +264,7 @@ fn load(
 
 fn whole(file: File) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
+    // Read one extra byte to tell a file at the limit from one above it.
     if file.take(DOCUMENT_BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 > DOCUMENT_BYTES_MAX {
         return Err(io::Error::other(format!(
             "it may have at most {DOCUMENT_BYTES_MAX} bytes"

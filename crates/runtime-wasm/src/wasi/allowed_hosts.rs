@@ -1,5 +1,5 @@
-//! Holds a container's requests, sockets and lookups to the hosts that its pod allows, and a
-//! component's sockets to those of its router.
+//! Restricts a container's requests, sockets and lookups to the hosts that its pod allows. A
+//! component's sockets must also be allowed by its router.
 
 use std::collections::VecDeque;
 use std::net::{IpAddr, SocketAddr};
@@ -12,23 +12,24 @@ use crate::http::application::SocketUse;
 use crate::http::membership::Membership;
 use crate::wasi::stdio::Log;
 
-/// How many results of lookups a container remembers. A new one replaces the oldest.
+/// The number of lookup results that a container remembers. New results evict the oldest.
 const RESOLVED_MAX: usize = 256;
 
-/// The filter of one container. WASI's errors have no text, so it explains each refusal in the
-/// container's log.
+/// The host filter of one container. WASI's errors carry no message, so the filter explains each
+/// rejection in the container's log.
 pub(crate) struct HostFilter {
     /// `None` allows every host.
     allowed: Option<AllowedHosts>,
-    /// `None`: the container is no application.
+    /// `None` unless this is a component of an application.
     pub(crate) component: Option<Arc<Membership>>,
-    /// A socket connects to an address, so the filter must know which names led there.
+    /// Recent lookup results. A socket connects to an address, so the filter must know which names
+    /// resolved to it.
     resolved: Mutex<VecDeque<(IpAddr, String)>>,
     log: Log,
 }
 
 impl HostFilter {
-    /// The error names a malformed annotation.
+    /// Fails if the pod's annotation is malformed.
     pub(crate) fn new(
         spec: &ContainerSpec,
         component: Option<Arc<Membership>>,
@@ -70,6 +71,7 @@ impl HostFilter {
             return true;
         };
         let allow = |host: &str| allowed.allow(Transport::Socket, host, to.port());
+        // Treat an IPv4-mapped IPv6 address as the IPv4 address that it stands for.
         let address = to.ip().to_canonical();
         allow(&address.to_string())
             || self
@@ -79,8 +81,8 @@ impl HostFilter {
             || self.refuse(&format!("a socket to {to}"))
     }
 
-    /// Whether the router of an application lets its component connect or send to an address, which
-    /// may be the pod's own.
+    /// Returns whether an application's router allows this component to connect or send to an
+    /// address, which may be the pod's own.
     pub(crate) fn router_allows(
         &self,
         to: SocketAddr,
@@ -103,7 +105,7 @@ impl HostFilter {
         is_by_name || self.obey(check(&address.to_string()))
     }
 
-    /// Whether the guest may look a name up.
+    /// Whether the guest may look up a name.
     pub(crate) fn allows_lookup(&self, name: &str) -> bool {
         let of_pod = self
             .allowed

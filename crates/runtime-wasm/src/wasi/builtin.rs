@@ -1,8 +1,8 @@
 //! Coracle's own interfaces beyond WASI's core: configuration, a key-value store, logging, and the
 //! pod's lifecycle.
 //!
-//! Each is an [`Interface`], as a host program makes them. They are linked by hand, because they
-//! are small and `bindgen!` costs build time.
+//! Each is an [`Interface`], just like those of a host program. They are linked by hand, because
+//! they are small and `bindgen!` adds to the build time.
 
 mod config;
 pub(crate) mod key_value;

@@ -1,8 +1,8 @@
-//! The surroundings of a container's program: arguments, environment, working directory and
-//! folders.
+//! The environment of a container's program: arguments, environment variables, working directory
+//! and preopened directories.
 //!
-//! A component gets them on first use. An instance for one request seldom needs them, and each
-//! folder takes two system calls. A module has them from its beginning.
+//! A component gets these lazily, because a per-request instance seldom needs them and each
+//! directory takes two system calls. A module gets them up front.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError};
@@ -31,7 +31,7 @@ fn perms(preopen: &Preopen) -> FsPerms {
     }
 }
 
-/// The surroundings of every instance of a container.
+/// The environment that all instances of a container share.
 #[derive(Clone, Debug)]
 pub(crate) struct Surroundings {
     pub(crate) args: Vec<String>,
@@ -41,7 +41,7 @@ pub(crate) struct Surroundings {
 }
 
 impl Surroundings {
-    /// The context of a module, which gets all of it.
+    /// Builds the WASI context for a module, which gets everything up front.
     pub(crate) fn furnish(
         &self,
         mut builder: WasiCtxBuilder,
@@ -68,7 +68,7 @@ impl Surroundings {
         Ok((wasi, ModuleFiles::new(preopens)))
     }
 
-    /// Opens the folders for a component.
+    /// Opens the preopened directories for a component.
     fn open(
         &self,
         table: &mut ResourceTable,
@@ -105,12 +105,12 @@ impl Surroundings {
     }
 }
 
-/// Has components of WASI 0.2 ask here.
+/// Links this module's functions for WASI 0.2 components.
 pub(crate) fn add_wasi2_to_linker(linker: &mut Linker<Guest>) -> wasmtime::Result<()> {
     add_to_linker(linker, "0.2.12", "initial-cwd")
 }
 
-/// The same for 0.3.
+/// Links this module's functions for WASI 0.3 components.
 pub(crate) fn add_wasi3_to_linker(linker: &mut Linker<Guest>) -> wasmtime::Result<()> {
     add_to_linker(linker, "0.3.0", "get-initial-cwd")
 }
@@ -138,6 +138,8 @@ fn add_to_linker(
     let mut preopens = linker.instance(&format!("wasi:filesystem/preopens@{version}"))?;
     preopens.func_wrap_async("get-directories", |mut guest, (): ()| {
         Box::new(async move {
+            // A component needs a directory before it can touch any file, so this is the point
+            // where it moves to a thread that may block.
             slices::has_files().await;
             let guest = &mut **guest.data_mut();
             Ok((guest.surroundings.open(

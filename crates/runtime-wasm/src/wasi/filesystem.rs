@@ -1,10 +1,10 @@
-//! The calls of `wasi:filesystem` that take a path or write to a file, for components of WASI 0.2
-//! and 0.3.
+//! The `wasi:filesystem` calls that take a path or write to a file, for WASI 0.2 and 0.3
+//! components.
 //!
-//! The node itself carries out those that change the disk usage ([`changes`]). Each other call
-//! resolves its path in the container's mounts and then runs wasmtime's own function on the result.
-//! An open file counts towards the pod's budget of descriptors. A guest beyond that budget traps,
-//! because these interfaces have no error for it.
+//! The node implements the calls that change disk usage itself ([`changes`]). Every other call
+//! resolves its path in the container's mounts, and then runs wasmtime's function on the result. An
+//! open file counts toward the pod's file descriptor budget. A guest that exceeds the budget traps,
+//! because these interfaces have no error for that.
 
 pub(crate) mod changes;
 mod forwarded;
@@ -32,8 +32,8 @@ use crate::wasi::host_function::Define as _;
 
 type Handle = Resource<Descriptor>;
 
-/// Lists the calls that the node carries out, for a macro that links one: the name, the arguments,
-/// and the work on the guest.
+/// Invokes the `$link` macro for each call that the node implements, passing its name, arguments
+/// and body.
 macro_rules! own_calls {
     ($link:ident) => {
         $link!("set-size" (file: Handle, size: u64), |guest| writer(guest, &file)?.set_len(size)?);
@@ -62,8 +62,8 @@ macro_rules! own_calls {
     };
 }
 
-/// Lists the calls that wasmtime carries out, for a macro that links one: the name, wasmtime's
-/// function, its path and its flags.
+/// Invokes the `$link` macro for each path call that wasmtime implements, passing its name,
+/// wasmtime's function, its path and its flags.
 macro_rules! path_calls {
     ($link:ident) => {
         $link!("readlink-at" readlink_at(dir: Handle, path: String) [dir, path, Access::NoFollow]);
@@ -76,8 +76,8 @@ macro_rules! path_calls {
     };
 }
 
-/// The arguments of wasmtime's function, with the resolved path. An `io::Error` is for the guest,
-/// and any other error is a trap.
+/// Builds the arguments for wasmtime's function, with the path resolved. An `io::Error` is returned
+/// to the guest, and any other error is a trap.
 macro_rules! arguments {
     ($call:ident, $guest:ident, ($($argument:ident),*) [$dir:ident, $path:ident, $access:expr] $(clears $flags:ident)?) => {
         $call.resolve($guest, $dir, $path, $access).map(|($dir, $path)| {
@@ -87,7 +87,8 @@ macro_rules! arguments {
     };
 }
 
-/// The flags of `open-at`, whose types differ between the versions.
+/// Converts the flags of `open-at`. This is a macro because their types differ between WASI
+/// versions.
 macro_rules! open_request {
     ($flags:ident, $how:ident, $mode:ident) => {
         OpenRequest {
@@ -106,8 +107,8 @@ macro_rules! open_request {
     };
 }
 
-/// Defines the function that gives an error its code in one version. It adds the errors for which
-/// wasmtime has no code on some system.
+/// Defines a function that maps an error to one WASI version's error code. It adds the errors that
+/// wasmtime does not map on every system.
 macro_rules! error_code {
     ($name:ident, $code:ty) => {
         fn $name(platform: &Platform, error: &io::Error) -> $code {
@@ -281,8 +282,8 @@ pub(crate) fn add_wasi3_to_linker(linker: &mut Linker<Guest>) -> wasmtime::Resul
             })
         },
     )?;
-    // wasmtime's own stream holds two descriptors until its end, outside of the budget. This one
-    // reads all names first, as WASI 0.2 does.
+    // wasmtime's stream holds two descriptors until it ends, outside the pod's budget. This version
+    // reads all names up front, as WASI 0.2 does.
     types.define(
         "[method]descriptor.read-directory",
         |mut store, (dir,): (Handle,)| {
@@ -328,8 +329,8 @@ fn entries(
         .collect()
 }
 
-/// Runs a call of the node's own. An `io::Error` of `work` becomes the guest's error code, and any
-/// other error is a trap.
+/// Runs a call that the node implements. An `io::Error` from `work` becomes the guest's error code,
+/// and any other error is a trap.
 fn answer<T, E>(
     guest: &mut Guest,
     code: fn(&Platform, &io::Error) -> E,
@@ -351,7 +352,7 @@ fn code_or_trap<E>(
         .map(|error| code(&guest.network.platform, &error))
 }
 
-/// A component's descriptor with its meter. The error is a trap.
+/// Returns a component's descriptor and its meter. An error is a trap.
 fn metered<'a>(
     guest: &'a mut Guest,
     handle: &Handle,
@@ -387,22 +388,22 @@ fn wasi2_stream(
     Ok(guest.ctx().table.push(stream)?)
 }
 
-/// What one call of a component holds.
+/// The resources held during one of a component's calls.
 #[derive(Default)]
 struct Call {
-    /// The folder that its path led to, unless wasmtime resolves the path.
+    /// The directory that the path resolved to, or `None` if wasmtime resolves the path.
     resolved: Option<Handle>,
-    /// The meter of the mount that its path led to.
+    /// The meter of the mount that contains the path.
     meter: Option<Meter>,
-    /// The permit for the file that it opens.
+    /// The permit for the file being opened.
     permit: Option<Permit>,
 }
 
-/// How a call of `open-at` goes on.
+/// The next step of an `open-at` call.
 enum Open {
     /// The node has created or truncated the file.
     Done(Handle),
-    /// The call changes nothing, and has these arguments now.
+    /// The call does not change disk usage, so wasmtime handles it with these arguments.
     ByWasmtime { dir: Handle, path: String },
 }
 
@@ -421,6 +422,8 @@ impl Call {
         }
         let found = for_wasmtime(path.locate(&guest.surroundings.mounts, access)?, true)?;
         self.meter = found.meter;
+        // wasmtime takes the directory as a resource, so keep it in the guest's table until
+        // `finish`.
         let dir = self.resolved.insert(guest.ctx().table.push(found.dir)?);
         Ok((Resource::new_borrow(dir.rep()), found.name))
     }
@@ -449,7 +452,7 @@ impl Call {
         Ok(Open::Done(guest.ctx().table.push(Descriptor::File(file))?))
     }
 
-    /// Ends the call with its value, its error code or a trap.
+    /// Completes the call with a value, an error code or a trap.
     fn finish<T, E>(
         self,
         guest: &mut Guest,
@@ -461,7 +464,7 @@ impl Call {
         Ok((result.map(Ok).or_else(|error| error.map(Err))?,))
     }
 
-    /// The same for `open-at`. The new descriptor gets the call's permit and a meter.
+    /// Completes an `open-at` call. The new descriptor gets the call's permit and a meter.
     fn finish_open<E>(
         mut self,
         guest: &mut Guest,
@@ -477,14 +480,15 @@ impl Call {
     }
 }
 
-/// The end of a path, as wasmtime takes it.
+/// A resolved path, as the directory and file name that wasmtime expects.
 struct Resolved {
     dir: Descriptor,
     name: String,
     meter: Option<Meter>,
 }
 
-/// `blocks`: calls on the folder may block their thread.
+/// Converts a location for wasmtime. If `blocks` is true, calls on the directory may block their
+/// thread.
 fn for_wasmtime(found: Location, blocks: bool) -> io::Result<Resolved> {
     let name = found
         .name
@@ -497,7 +501,7 @@ fn for_wasmtime(found: Location, blocks: bool) -> io::Result<Resolved> {
     })
 }
 
-/// An open folder as wasmtime holds it for a guest.
+/// Wraps an open directory in wasmtime's descriptor type.
 pub(crate) fn folder(dir: cap_std::fs::Dir, read_only: bool, blocks: bool) -> Dir {
     let (perms, mode) = if read_only {
         (FsPerms::ReadOnly, OpenMode::READ)
@@ -507,8 +511,8 @@ pub(crate) fn folder(dir: cap_std::fs::Dir, read_only: bool, blocks: bool) -> Di
     Dir::new(dir.into_std_file(), perms, mode, blocks)
 }
 
-/// The descriptor that wasmtime has just opened. The budget has a weak reference to every other
-/// one.
+/// Finds the descriptor that wasmtime has just opened. It is the only one to which the budget holds
+/// no weak reference.
 fn just_opened(table: &mut ResourceTable) -> Option<&mut Descriptor> {
     let mut descriptors = table
         .iter_mut()
@@ -516,7 +520,7 @@ fn just_opened(table: &mut ResourceTable) -> Option<&mut Descriptor> {
     descriptors.find(|descriptor| Arc::weak_count(file_of(descriptor)) == 0)
 }
 
-/// The open file or folder behind a guest's handle.
+/// Returns the open file or directory behind a guest's handle.
 pub(crate) fn file_of(descriptor: &Descriptor) -> &Arc<std::fs::File> {
     match descriptor {
         Descriptor::File(file) => &file.file,

@@ -22,13 +22,13 @@ use crate::wasi::panics;
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Caller<'a, S> {
-    /// The state of the calling container. All its instances share it, and may call at the same
-    /// time.
+    /// The state of the calling container. All of its instances share this state, and may make
+    /// calls concurrently.
     pub state: &'a Arc<S>,
     /// The calling container.
     pub container: &'a ContainerHandle,
-    /// The resources of the calling instance, at most 4,096 with those of WASI. They end with the
-    /// instance.
+    /// The calling instance's resources, which are dropped with the instance. The table holds at
+    /// most 4,096 entries, including WASI's.
     pub table: &'a mut ResourceTable,
 }
 
@@ -81,18 +81,18 @@ impl fmt::Debug for Interface {
 }
 
 impl Interface {
-    /// Describes interfaces for a node.
+    /// Creates a set of interfaces for a node to offer.
     ///
-    /// - `names` are the full names that `add_to_linker` defines, as in `acme:shop/stock@1.0.0`.
-    ///   Guests may call only these, in any compatible version. An interface with only types needs
-    ///   no entry.
-    /// - `add_to_linker` is the function of `bindgen!` for an interface or a world, as
-    ///   `add_to_linker::<_, HasCaller<S>>`.
-    /// - `state` makes the state of each container that imports one of the names. The node drops it
-    ///   when that container has ended.
+    /// - `names` are the full names that `add_to_linker` defines, such as `acme:shop/stock@1.0.0`.
+    ///   Guests may call only these, in any compatible version. An interface that has only types
+    ///   needs no entry.
+    /// - `add_to_linker` is the function that `bindgen!` generates for an interface or a world,
+    ///   written as `add_to_linker::<_, HasCaller<S>>`.
+    /// - `state` creates the state for each container that imports one of the names. The node drops
+    ///   it when that container exits.
     ///
-    /// Each `Interface` of a node needs its own type `S`. The start of the cluster checks that, and
-    /// the names.
+    /// Each `Interface` on a node needs its own type `S`. The cluster checks this, and the names,
+    /// when it starts.
     pub fn new<S: Send + Sync + 'static>(
         names: impl IntoIterator<Item = impl Into<String>>,
         add_to_linker: fn(&mut Linker<Guest>, Getter<S>) -> wasmtime::Result<()>,
@@ -116,8 +116,8 @@ impl Interface {
         self
     }
 
-    /// Promises that no function blocks its thread. Importing guests then run on the threads of
-    /// guests without host interfaces.
+    /// Promises that none of the functions blocks its thread. Guests that import them can then run
+    /// on the same threads as guests without host interfaces.
     #[must_use]
     pub fn non_blocking(mut self) -> Self {
         self.may_block = false;
@@ -129,8 +129,8 @@ impl Interface {
         &self.names
     }
 
-    /// Links the interfaces on trial, and returns the kind of engine that they need. The error
-    /// names the mistake.
+    /// Validates the interfaces by linking them into a scratch linker, and returns the kind of
+    /// engine that they need.
     fn check(&self) -> Result<Calls, String> {
         let link = |is_concurrent| {
             let mut config = Config::new();
@@ -140,11 +140,13 @@ impl Interface {
             let mut linker = Linker::new(&Engine::new(&config)?);
             (self.link)(&mut linker).map(|()| linker)
         };
+        // Try the cheaper engine first, and use concurrent calls only if linking fails there.
         let linked = link(false).map(|linker| (linker, Calls::Single));
         let linked = linked.or_else(|_| link(true).map(|linker| (linker, Calls::Concurrent)));
         let (mut linker, calls) =
             linked.map_err(|error| format!("cannot link {}: {error:#}", self.names.join(", ")))?;
-        // A linker lists no names, but it refuses to define one twice.
+        // A linker cannot list its names, but it refuses to define one twice. So if defining a name
+        // succeeds, that name was missing.
         match self
             .names
             .iter()
@@ -162,7 +164,7 @@ impl Interface {
     }
 }
 
-/// The interfaces of a node beyond WASI's core.
+/// The interfaces that a node offers beyond core WASI.
 #[derive(Debug, Default)]
 pub(crate) struct Interfaces(Vec<Entry>);
 
@@ -170,12 +172,12 @@ pub(crate) struct Interfaces(Vec<Entry>);
 struct Entry {
     interface: Interface,
     calls: Calls,
-    /// The host program wrote it.
+    /// Whether the interface comes from the host program rather than being built in.
     is_of_host: bool,
 }
 
 impl Interfaces {
-    /// Checks the interfaces. The error names the first mistake.
+    /// Validates the interfaces. The error describes the first problem.
     pub(crate) fn new(builtin: Vec<Interface>, of_host: Vec<Interface>) -> Result<Self, String> {
         let mut labels: Vec<String> = offers::core().filter_map(|name| label(&name)).collect();
         let mut entries: Vec<Entry> = Vec::new();
@@ -192,6 +194,7 @@ impl Interfaces {
                 }
                 labels.push(label);
             }
+            // A container's states are looked up by type, so each type must be unique.
             if entries
                 .iter()
                 .any(|entry| entry.interface.state_type.0 == interface.state_type.0)
@@ -210,7 +213,7 @@ impl Interfaces {
         Ok(Self(entries))
     }
 
-    /// The names of all interfaces that guests may call, with those of WASI's core.
+    /// Returns the names of all interfaces that guests may call, including core WASI.
     pub(crate) fn offered(&self) -> Vec<String> {
         offers::core()
             .chain(
@@ -258,7 +261,7 @@ impl Interfaces {
             .is_some_and(|entry| entry.is_of_host && entry.interface.may_block)
     }
 
-    /// Whether an import needs a grant.
+    /// Whether an import requires the pod to have permission.
     pub(crate) fn is_restricted(&self, import: &str) -> bool {
         self.entry(import)
             .is_some_and(|entry| entry.interface.is_restricted)
@@ -269,7 +272,8 @@ impl Interfaces {
         imports.iter().any(|import| self.entry(import).is_some())
     }
 
-    /// Makes a container's states for its imports. The error describes a panic.
+    /// Creates a container's state for each interface that it imports. Fails if a constructor
+    /// panics.
     pub(crate) fn states(
         &self,
         imports: &[String],
@@ -279,6 +283,7 @@ impl Interfaces {
             .iter()
             .filter_map(|name| Some(&self.entry(name)?.interface))
             .collect();
+        // Several imports can belong to one `Interface`, which must get only one state.
         imported.sort_by_key(|interface| &interface.names);
         imported.dedup_by_key(|interface| interface.state_type.0);
         let state = |interface: &&Interface| {

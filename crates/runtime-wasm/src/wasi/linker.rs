@@ -24,7 +24,7 @@ use crate::wasi::offers::Calls;
 use crate::wasi::sockets::wasi1::{MODULE, enter};
 use crate::wasi::{environment, filesystem, sockets};
 
-/// Tells the linker that the functions of `wasi:io` get the table of handles.
+/// Tells the linker that the `wasi:io` functions take the resource table.
 struct HasTable;
 
 impl HasData for HasTable {
@@ -45,7 +45,8 @@ pub(crate) fn for_modules(engine: &Engine) -> wasmtime::Result<wasmtime::Linker<
 fn add_forwarded_wasi1(linker: &mut wasmtime::Linker<Guest>) -> wasmtime::Result<()> {
     macro_rules! forward {
         ($($name:ident($($argument:ident: $type:ty),*);)*) => {$(
-            // As a pointer, it shares wasmtime's glue with the functions of the same signature.
+            // Coerce to a function pointer, so that functions with the same signature share
+            // wasmtime's glue code.
             let function: fn(Caller<'_, Guest>, $($type),*) -> wasmtime::Result<i32> = |mut caller, $($argument),*| {
                 let export = caller.get_export("memory");
                 let (mut memory, guest) = enter(&mut caller, export.as_ref())?;
@@ -93,8 +94,8 @@ fn add_forwarded_wasi1(linker: &mut wasmtime::Linker<Guest>) -> wasmtime::Result
     Ok(())
 }
 
-/// The imports of components: WASI 0.2, WASI 0.3 on an engine for concurrent calls, and the node's
-/// further interfaces.
+/// Builds the linker for components: WASI 0.2, WASI 0.3 if the engine supports concurrent calls,
+/// and the node's other interfaces.
 pub(crate) fn for_components(
     engine: &Engine,
     calls: Calls,
@@ -130,7 +131,8 @@ fn add_wasi2(linker: &mut Linker<Guest>) -> wasmtime::Result<()> {
     cli::terminal_stdin::add_to_linker::<_, WasiCli>(linker, Guest::cli)?;
     cli::terminal_stdout::add_to_linker::<_, WasiCli>(linker, Guest::cli)?;
     cli::terminal_stderr::add_to_linker::<_, WasiCli>(linker, Guest::cli)?;
-    // The next two interfaces only make and drop the empty handle of a network.
+    // The next two interfaces are safe to link, because they only create and drop an empty network
+    // handle.
     instance_network::add_to_linker::<_, WasiSockets>(linker, WasiSocketsView::sockets)?;
     network::add_to_linker::<_, WasiSockets>(
         linker,
@@ -164,7 +166,8 @@ fn add_wasi3(linker: &mut Linker<Guest>) -> wasmtime::Result<()> {
     client::add_to_linker::<_, HasClient>(linker, Guest::http)
 }
 
-/// wasmtime's HTTP client of WASI 0.3, but a component's request without a host reaches its router.
+/// Wraps wasmtime's WASI 0.3 HTTP client, so that a component's request without a host still
+/// reaches its router.
 struct HasClient;
 
 impl HasData for HasClient {

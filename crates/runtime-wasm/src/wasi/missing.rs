@@ -1,9 +1,10 @@
 //! Links a trap for each import that the node does not offer, so that a guest starts despite
 //! imports that it never calls.
 //!
-//! The offered names decide, not the linker. A host's `add_to_linker` may define more interfaces
-//! than it names, and no grant covers those. wasmtime's `define_unknown_imports_as_traps` would
-//! leave them callable. It also hides an offered interface behind a compatible version.
+//! The list of offered names decides what is available, not the linker. A host's `add_to_linker`
+//! may define more interfaces than it declares, and no permission covers those. wasmtime's
+//! `define_unknown_imports_as_traps` would leave them callable. It would also shadow an offered
+//! interface that is imported under a compatible version.
 
 use std::fmt::Write as _;
 
@@ -13,7 +14,7 @@ use wasmtime::{ExternType, Module, bail};
 
 use crate::wasi::offers;
 
-/// The most bytes of the names in an Event.
+/// The maximum total size of the names listed in an Event, in bytes.
 const LISTED_BYTES_MAX: usize = 3 << 10;
 
 /// The type of every resource without an implementation. No value of it exists.
@@ -28,7 +29,8 @@ fn called(name: &str, why: &str) -> wasmtime::Error {
 ///
 /// # Errors
 ///
-/// When the module imports a memory, a table, a global or a tag, which cannot trap.
+/// Fails if the module imports a memory, table, global or tag, none of which can be replaced by a
+/// trap.
 pub(crate) fn trap_in_module<T: 'static>(
     linker: &mut wasmtime::Linker<T>,
     module: &Module,
@@ -42,7 +44,8 @@ pub(crate) fn trap_in_module<T: 'static>(
             bail!("it imports {name}, which is no function: {why}")
         };
         let told = name.clone();
-        // A linker lists no names, but it refuses to define one twice.
+        // A linker cannot list its names, but it refuses to define one twice. So if this succeeds,
+        // the import was missing.
         if linker
             .func_new(import.module(), import.name(), ty, move |_, _, _| {
                 Err(called(&told, &why))
@@ -55,8 +58,8 @@ pub(crate) fn trap_in_module<T: 'static>(
     Ok(missing)
 }
 
-/// Adds traps for the imports of a component beyond the `offered` names. Returns the missing
-/// interfaces, and the missing functions of offered ones.
+/// Adds traps for a component's imports that are not among the `offered` names. Returns the missing
+/// interfaces, and any functions missing from offered ones.
 pub(crate) fn trap_in_component<T>(
     linker: &mut Linker<T>,
     component: &Component,
@@ -70,7 +73,7 @@ pub(crate) fn trap_in_component<T>(
     let mut missing = Vec::new();
     for (name, import) in component.component_type().imports(component.engine()) {
         if let ComponentItem::Type(_) | ComponentItem::Resource(_) = import.ty {
-            // A world's own types have no functions; their methods are imports of their own.
+            // A world's own types contain no functions, because their methods are separate imports.
             traps.link(
                 &mut linker.allow_shadowing(false).root(),
                 name,
@@ -90,8 +93,8 @@ pub(crate) fn trap_in_component<T>(
             missing.append(&mut traps.linked);
         } else {
             let why = offers::why_not(name, offered);
-            // This function takes the place of whatever the linker has under the name, and the
-            // traps take its place.
+            // First shadow whatever the linker has under this name with a dummy function, so that
+            // none of it stays callable. The traps then replace the dummy.
             linker
                 .allow_shadowing(true)
                 .root()
@@ -108,14 +111,14 @@ const OF_OFFERED: &str = "this node offers its interface without it";
 
 struct Traps<'a> {
     component: &'a Component,
-    /// The resources of the imports so far.
+    /// The resource types seen in the imports so far.
     resources: Vec<ResourceType>,
-    /// The full names that got a trap.
+    /// The full names for which a trap was linked.
     linked: Vec<String>,
 }
 
 impl Traps<'_> {
-    /// Defines an item under `name`, unless the linker refuses because it has that name.
+    /// Defines a trapping item under `name`, unless the linker already has that name.
     fn link<T>(
         &mut self,
         linker: &mut LinkerInstance<'_, T>,
@@ -154,7 +157,7 @@ impl Traps<'_> {
     }
 }
 
-/// The sentence of the Event about an image's missing imports.
+/// Builds the Event message about an image's missing imports.
 pub(crate) fn message(image: &str, missing: &[String]) -> String {
     let mut room = LISTED_BYTES_MAX;
     let fits = |name: &&str| {

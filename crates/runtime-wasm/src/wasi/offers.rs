@@ -1,11 +1,11 @@
-//! The interfaces that guests may import, and the sentence for a guest that calls another one.
+//! The interfaces that guests may import, and the error messages for imports that are not offered.
 //!
-//! The tables name the interfaces of the runtime's linkers; a test of the runtime compares the two.
-//! They show an image's missing imports without a compilation. A missing function of an offered
-//! interface is found when the program is linked (`missing.rs`).
+//! The tables list the interfaces in the runtime's linkers, and a test checks that the two agree.
+//! They reveal an image's missing imports without compiling it. A function that is missing from an
+//! offered interface is found only when the program is linked (`missing.rs`).
 //!
-//! Versions match as wasmtime matches them: all `0.2.x` are one, `0.3.x` another, a prerelease is
-//! itself only.
+//! Versions match as they do in wasmtime: all `0.2.x` versions are compatible, as are all `0.3.x`
+//! versions, and a prerelease matches only itself.
 
 use std::collections::BTreeSet;
 
@@ -15,18 +15,17 @@ use wasmparser::{Parser, Payload, ValidPayload, Validator, WasmFeatures};
 
 use crate::compiler::binary::is_component;
 
-/// A package of interfaces on offer.
+/// A package of offered interfaces.
 #[derive(Debug)]
 struct Package {
-    /// The name, as in `wasi:cli`.
+    /// The package name, such as `wasi:cli`.
     name: &'static str,
     /// The version that is linked.
     version: &'static str,
-    /// The names of the interfaces.
     interfaces: &'static [&'static str],
 }
 
-/// The interfaces of WASI's core, as components import them: `wasi:cli/exit@0.2.12`.
+/// Returns the core WASI interfaces, named as components import them: `wasi:cli/exit@0.2.12`.
 pub(crate) fn core() -> impl Iterator<Item = String> {
     let names = |of: &'static Package| {
         of.interfaces
@@ -36,8 +35,8 @@ pub(crate) fn core() -> impl Iterator<Item = String> {
     PACKAGES.iter().flat_map(names)
 }
 
-/// Whether a guest may be in several calls at once, as guests of WASI 0.3 are. The support for it
-/// costs a fifth of the time of a short call, so other guests run without.
+/// Whether a guest may handle several calls at once, as WASI 0.3 guests do. Supporting this costs a
+/// fifth of the time of a short call, so other guests run without it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Calls {
     /// One call at a time.
@@ -46,7 +45,7 @@ pub(crate) enum Calls {
     Concurrent,
 }
 
-/// The interfaces of WASI's core. `interface.rs` has the node's further ones.
+/// The core WASI interfaces. The node's other interfaces are in `interface.rs`.
 const PACKAGES: &[Package] = &[
     Package {
         name: "wasi:cli",
@@ -200,8 +199,8 @@ const FOREIGN_MODULES: &[(&str, &str)] = &[
     ),
 ];
 
-/// The imports of a program that none of the `offered` interfaces satisfies. A malformed binary has
-/// none.
+/// Returns a program's imports that none of the `offered` interfaces satisfies. The result is empty
+/// for a malformed binary.
 pub(crate) fn missing(binary: &[u8], offered: &[String]) -> Vec<String> {
     if !is_component(binary) {
         return of_module(binary).unwrap_or_default();
@@ -212,8 +211,8 @@ pub(crate) fn missing(binary: &[u8], offered: &[String]) -> Vec<String> {
         .collect()
 }
 
-/// How a program is called. One that imports from WASI 0.3 or has asynchronous functions may be in
-/// several calls at once.
+/// Determines how a program is called. It needs concurrent calls if it imports WASI 0.3 or has
+/// async functions.
 pub(crate) fn calls(binary: &[u8]) -> Calls {
     let is_single = !is_component(binary) || is_synchronous(binary).unwrap_or(false);
     if is_single {
@@ -223,7 +222,8 @@ pub(crate) fn calls(binary: &[u8]) -> Calls {
     }
 }
 
-/// Whether a component is valid where nothing is asynchronous; `None`: it is not.
+/// Returns whether a component avoids WASI 0.3 imports, or `None` if it is invalid without async
+/// support.
 fn is_synchronous(binary: &[u8]) -> Option<bool> {
     let mut validator =
         Validator::new_with_features(WasmFeatures::all().difference(WasmFeatures::CM_ASYNC));
@@ -235,13 +235,14 @@ fn is_synchronous(binary: &[u8]) -> Option<bool> {
                 is_new |= import.ok()?.name.name.contains("@0.3.");
             }
         }
-        // As below, without functions' bodies.
+        // Function bodies are not validated, as in `of_component`.
         validator.payload(&payload).ok()?;
     }
     Some(!is_new)
 }
 
-/// The imports of a component that need an implementation. An interface with only types needs none.
+/// Returns a component's imports that need an implementation. An interface that has only types
+/// needs none.
 pub(crate) fn imports(binary: &[u8]) -> Vec<String> {
     is_component(binary)
         .then(|| of_component(binary))
@@ -266,6 +267,7 @@ fn of_component(binary: &[u8]) -> Option<Vec<String>> {
     for payload in Parser::new(0).parse_all(binary) {
         let payload = payload.ok()?;
         match &payload {
+            // Track nesting, because only the outermost component's imports come from the host.
             Payload::ModuleSection { .. } | Payload::ComponentSection { .. } => depth += 1,
             Payload::ComponentImportSection(section) if depth == 0 => {
                 for import in section.clone() {
@@ -275,7 +277,7 @@ fn of_component(binary: &[u8]) -> Option<Vec<String>> {
             _ => {}
         }
         let is_end = matches!(payload, Payload::End(_));
-        // Functions' bodies are not looked at: that would take most of the time.
+        // Function bodies are not validated, because that would take most of the time.
         match validator.payload(&payload).ok()? {
             ValidPayload::End(found) if depth == 0 => types = Some(found),
             _ if is_end => depth = depth.saturating_sub(1),
@@ -318,7 +320,7 @@ fn of_module(binary: &[u8]) -> Option<Vec<String>> {
                 missing.insert((import.module, import.name));
             }
         }
-        // A module has one.
+        // A module has at most one import section.
         break;
     }
     Some(
@@ -329,7 +331,7 @@ fn of_module(binary: &[u8]) -> Option<Vec<String>> {
     )
 }
 
-/// Why a core module's import from this module is missing.
+/// Explains why a core module's import from `module` is missing.
 pub(crate) fn why_not_module(module: &str) -> String {
     match FOREIGN_MODULES
         .iter()
@@ -343,7 +345,7 @@ pub(crate) fn why_not_module(module: &str) -> String {
     }
 }
 
-/// Why a component's import is missing, with the nearest of the offered interfaces.
+/// Explains why a component's import is missing, and suggests the closest offered interface.
 pub(crate) fn why_not(import: &str, offered: &[String]) -> String {
     let (path, version) = split(import);
     let Some((package, interface)) = path.split_once('/') else {
@@ -366,7 +368,7 @@ pub(crate) fn why_not(import: &str, offered: &[String]) -> String {
     }
 }
 
-/// A name's path and its version, which may be empty.
+/// Splits a name into its path and its version, which may be empty.
 fn split(name: &str) -> (&str, &str) {
     name.split_once('@').unwrap_or((name, ""))
 }
@@ -381,7 +383,7 @@ pub(crate) fn satisfies(offered: &str, wanted: &str) -> bool {
     path == wanted_path && (version == wanted_version || is_compatible())
 }
 
-/// The differences between the first three numbers of two versions.
+/// Returns the absolute differences between the major, minor and patch numbers of two versions.
 fn distance(one: &str, other: &str) -> [u64; 3] {
     let number = |version: &str, at| {
         version

@@ -1,16 +1,16 @@
-//! Turns a panic of a host function into an error of the guest that called it.
+//! Turns a panic in a host function into an error for the guest that called it.
 
 use std::any::Any;
 use std::panic::AssertUnwindSafe;
 
 use futures_util::FutureExt as _;
 
-/// The host's code panicked while it worked for a guest.
+/// Host code panicked while it was called by a guest.
 #[derive(Debug, thiserror::Error)]
 #[error("the host panicked: {0}")]
 pub(crate) struct Panicked(String);
 
-/// The error for the payload of a panic.
+/// Converts a panic payload into an error.
 pub(crate) fn error(panic: &(dyn Any + Send)) -> Panicked {
     let text = panic
         .downcast_ref::<String>()
@@ -19,8 +19,8 @@ pub(crate) fn error(panic: &(dyn Any + Send)) -> Panicked {
     Panicked(text.unwrap_or("the payload is no text").to_owned())
 }
 
-/// Runs a guest. wasmtime carries a host function's panic across the guest's frames, and resumes it
-/// in this future.
+/// Runs a guest and catches panics. wasmtime carries a host function's panic across the guest's
+/// frames, and resumes it in this future.
 ///
 /// The caller drops the guest's store after an error, so nothing sees a half-changed instance.
 pub(crate) fn caught<T>(

@@ -1,9 +1,9 @@
 //! Sockets of guests on the virtual network: the common core of all versions of `wasi:sockets`.
 //!
-//! A guest listens at its pod's address, loopback or both. It connects directly within its pod, and
-//! otherwise through the host's Dialer, which knows Services and policies. Socket buffers count as
-//! the container's memory. A guest that opens too many sockets ends. Incoming traffic beyond the
-//! limit is refused or dropped.
+//! A guest can listen on its pod's address, on loopback, or on both. It connects directly within
+//! its pod, and otherwise through the host's dialer, which handles Services and policies. Socket
+//! buffers count as the container's memory. A guest whose own sockets exceed the memory limit is
+//! terminated, whereas incoming traffic beyond the limit is refused or dropped.
 
 pub(crate) mod connection;
 mod lookup;
@@ -32,7 +32,7 @@ pub(crate) use self::udp::{Inbox, Mailbox, Port, UdpSocket};
 pub(crate) use self::wasi2::add_to_linker as add_wasi2_to_linker;
 pub(crate) use self::wasi3::add_to_linker as add_wasi3_to_linker;
 
-/// Bytes in flight each way of a connection before the writer waits.
+/// The number of bytes buffered in each direction of a connection before the writer blocks.
 const BUFFER: usize = 32 << 10;
 /// The memory charged for a connection: its read and write buffers.
 const CONNECTION_BYTES: usize = 2 * BUFFER;
@@ -40,7 +40,7 @@ const CONNECTION_BYTES: usize = 2 * BUFFER;
 /// ends.
 const ACCEPTED_BYTES: usize = 2 * CONNECTION_BYTES;
 
-/// The network as one instance of a guest has it.
+/// One guest instance's view of the network.
 #[derive(Clone)]
 pub(crate) struct GuestNetwork {
     pub(crate) network: Arc<Network>,
@@ -74,7 +74,7 @@ impl HasData for HasSockets {
     type Data<'a> = Sockets<'a>;
 }
 
-/// The kind of a socket's addresses.
+/// A socket's address family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Family {
     V4,
@@ -82,13 +82,12 @@ pub(crate) enum Family {
 }
 
 impl Family {
-    /// Whether an address is of this kind.
     fn has(self, address: IpAddr) -> bool {
         address.is_ipv6() == (self == Self::V6)
     }
 
-    /// Whether a socket of this kind may bind or connect to an address. WASI allows only unicast,
-    /// and no IPv4-mapped IPv6 address.
+    /// Whether a socket of this family may bind or connect to an address. WASI allows only unicast
+    /// addresses, and no IPv4-mapped IPv6 addresses.
     fn admits(self, address: IpAddr) -> bool {
         self.has(address)
             && address.to_canonical() == address
@@ -96,7 +95,7 @@ impl Family {
             && address != Ipv4Addr::BROADCAST
     }
 
-    /// An address as a socket of this kind tells it.
+    /// Converts an address to the form that a socket of this family reports.
     fn show(self, address: SocketAddr) -> SocketAddr {
         match (self, address.ip()) {
             (Self::V6, IpAddr::V4(ip)) => {
@@ -135,7 +134,7 @@ pub(crate) enum Fault {
     Timeout,
     #[error("the datagram is too large")]
     TooLarge,
-    /// It ends the guest.
+    /// A memory limit was exceeded, which terminates the guest.
     #[error(transparent)]
     Exceeded(#[from] MemoryExceeded),
 }
@@ -153,7 +152,7 @@ impl From<&OpenError> for Fault {
     }
 }
 
-/// Whether a socket can be connected to an address, or send to it.
+/// Whether an address is a valid destination to connect or send to.
 fn is_remote(address: SocketAddr) -> bool {
     let is_one = match address.ip().to_canonical() {
         IpAddr::V4(ip) => !ip.is_unspecified() && !ip.is_multicast() && !ip.is_broadcast(),
@@ -162,7 +161,7 @@ fn is_remote(address: SocketAddr) -> bool {
     is_one && address.port() != 0
 }
 
-/// Our resource behind a handle of the bindings.
+/// Casts a handle from the bindings' resource type to this crate's type.
 fn own<Theirs, Ours>(handle: &Resource<Theirs>) -> Resource<Ours>
 where
     Theirs: 'static,

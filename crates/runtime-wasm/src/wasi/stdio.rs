@@ -1,4 +1,4 @@
-//! A guest's standard output and error, handed to the host as they are written.
+//! A guest's standard output and standard error, which are passed to the host unbuffered.
 
 use std::io;
 use std::pin::Pin;
@@ -15,12 +15,11 @@ use wasmtime_wasi::p2::{OutputStream, Pollable, StreamResult};
 use crate::cpu::slices;
 use crate::network::flow::{Flow, with_returns};
 
-/// The most a guest may write at once, in bytes: the limit of a blocking write in WASI 0.2. Each
-/// may be the end of a line, and a line takes the log a ten-thousandth of a millisecond.
+/// The maximum size of one write in bytes, which is WASI 0.2's limit for a blocking write. Every
+/// byte could end a line, and logging a line takes about 100 ns.
 const WRITE_MAX: usize = 4 << 10;
 
-/// The most clients that are attached to a container at one time: a further one is in the first
-/// one's place.
+/// The maximum number of client streams attached to a container. A further one evicts the oldest.
 const ATTACHED_MAX: usize = 16;
 
 /// The clients that are attached to a container. A guest waits for the slowest of them, as it does
@@ -43,7 +42,7 @@ impl Outputs {
         }
     }
 
-    /// Another client reads one of the outputs from now on.
+    /// Attaches a client to one of the output streams.
     pub(crate) fn add(&self, stream: LogStream, flow: Flow) {
         let mut attached = self.attached.lock().unwrap_or_else(PoisonError::into_inner);
         // The container may have exited since the client found it running.
@@ -57,8 +56,9 @@ impl Outputs {
         self.any.store(true, Ordering::Release);
     }
 
-    /// The queues of one output that still have a reader.
+    /// Returns the queues of the clients that are still reading `stream`.
     fn of(&self, stream: LogStream) -> Vec<Flow> {
+        // Usually no client is attached, so avoid the lock on every write.
         if !self.any.load(Ordering::Acquire) {
             return Vec::new();
         }
@@ -72,7 +72,7 @@ impl Outputs {
             .collect()
     }
 
-    /// The container has written its last.
+    /// Closes the attached clients' streams, because the container has exited.
     pub(crate) fn end(&self) {
         let mut attached = self.attached.lock().unwrap_or_else(PoisonError::into_inner);
         self.has_ended.store(true, Ordering::Relaxed);
@@ -135,14 +135,14 @@ impl Log {
             .all(|flow| flow.poll_room(context, bytes))
     }
 
-    /// Waits until every attached client takes more.
+    /// Waits until every attached client has room for more output.
     pub(crate) async fn writable(&self) {
         for flow in self.outputs.of(self.stream) {
             flow.writable().await;
         }
     }
 
-    /// Writes a line of the runtime's own.
+    /// Writes a message from the runtime itself.
     pub(crate) fn line(&self, text: &str) {
         self.put(format!("{}\n", text.trim_end()).as_bytes());
     }
@@ -159,7 +159,7 @@ impl StdoutStream for Log {
         Box::new(self.clone())
     }
 
-    /// Written through at once: a buffer would lose a crashing guest's last words.
+    /// The stream is unbuffered, because a buffer would lose a crashing guest's final output.
     fn p2_stream(&self) -> Box<dyn OutputStream> {
         Box::new(self.clone())
     }

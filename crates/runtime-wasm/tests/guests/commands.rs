@@ -1,4 +1,4 @@
-//! Images, and modules that run to their end.
+//! Tests for images, and for modules that run to completion.
 
 use bytes::Bytes;
 use coracle_runtime::{
@@ -9,7 +9,7 @@ use coracle_runtime_wasm::WasmOptions;
 
 use crate::support::{POD, World, block_on, filler, spec};
 
-/// Writes a text to a descriptor and exits.
+/// A module that writes `text` to a descriptor and exits.
 fn says(text: &str, descriptor: u32, code: u32) -> String {
     format!(
         r#"(module
@@ -26,7 +26,7 @@ fn says(text: &str, descriptor: u32, code: u32) -> String {
     )
 }
 
-/// Opens a file below its first volume and exits with the file's first byte, or with 1.
+/// Opens a file in the module's first volume, and exits with the file's first byte, or with 1.
 const FIRST_BYTE: &str = r#"(module
     (import "wasi_snapshot_preview1" "path_open"
         (func $open (param i32 i32 i32 i32 i32 i64 i64 i32 i32) (result i32)))
@@ -77,8 +77,8 @@ fn a_program_that_cannot_start_within_its_memory_limit_says_how_much_it_asks_for
     );
 }
 
-/// wasmtime's documentation denies that Winch has epochs. It has them, and the quick start depends
-/// on that.
+/// wasmtime's documentation says that Winch does not support epochs. It does, and the quick start
+/// depends on that.
 #[test]
 fn a_large_image_says_that_it_compiles_and_its_quick_code_can_be_stopped() {
     let world = World::new();
@@ -238,7 +238,7 @@ fn removing_a_sandbox_ends_its_containers_and_removes_its_files() {
 fn a_runtime_without_a_folder_leaves_none_behind() {
     let world = World::new();
     world.launch(r#"(module (func (export "_start") (loop (br 0))))"#, |_| {});
-    // Named for this process: another run of the tests has folders of its own there.
+    // Include the process ID, because another test run may have its own directories there.
     let name = format!("lonely-{}", std::process::id());
     let folder = format!("pods/{POD}/containers/{name}-0");
     let ours = |entry: &std::fs::DirEntry| entry.path().join(&folder).exists();

@@ -1,4 +1,4 @@
-//! Guests that want more than there is for them: each is alone with it.
+//! Guests that try to take more than their share must not affect anyone else.
 
 use std::os::fd::AsRawFd as _;
 use std::process::Command;
@@ -22,7 +22,7 @@ const SAYS_HELLO: &str = r#"(module
     (data (i32.const 16) "hello")
     (func (export "_start") (drop (call $write (i32.const 1) (i32.const 0) (i32.const 1) (i32.const 8)))))"#;
 
-/// Another container runs as if nothing were.
+/// Checks that another container runs unaffected.
 #[track_caller]
 fn neighbour_is_well(world: &World, name: &str) {
     world
@@ -45,7 +45,7 @@ fn neighbour_is_well(world: &World, name: &str) {
     assert_eq!(world.log(&id, "stdout"), "hello");
 }
 
-/// A pod with a volume in a folder of the machine that has a secret.
+/// A pod whose volume is inside a host directory that also contains a secret.
 struct Volume {
     world: World,
     folder: tempfile::TempDir,
@@ -168,7 +168,8 @@ fn a_guest_that_swaps_links_while_another_one_reads_gets_neither_out() {
 #[test]
 fn guests_that_wait_for_a_file_for_ever_keep_no_thread_from_others_and_can_be_ended() {
     let volume = Volume::new();
-    // Another program of the pod may leave one there: opening it waits for a writer.
+    // Another program in the pod could leave a named pipe there, and opening it blocks until there
+    // is a writer.
     let pipe = volume
         .folder
         .path()
@@ -180,7 +181,7 @@ fn guests_that_wait_for_a_file_for_ever_keep_no_thread_from_others_and_can_be_en
             .unwrap()
             .success()
     );
-    // More than a node has pods.
+    // This is more than the number of pods on a node.
     let waiting: Vec<_> = (0..150)
         .map(|number| volume.launch(&format!("waits-{number}"), &["wait"]))
         .collect();
@@ -197,7 +198,7 @@ fn guests_that_wait_for_a_file_for_ever_keep_no_thread_from_others_and_can_be_en
 #[test]
 #[ignore = "slow; run `cargo test --workspace --tests -- --ignored`"]
 fn a_guest_that_opens_files_without_end_is_ended_and_gives_them_back() {
-    // As `coracle` itself does, which has more files to open than its guests.
+    // Raise the limit as the `coracle` binary does, since it opens more files than its guests.
     let most = getrlimit(Resource::Nofile).maximum.unwrap_or(1 << 16);
     with_files(
         most,
@@ -372,7 +373,8 @@ fn there_is_no_other_pod_where_it_would_take_the_last_open_files() {
 
 fn last_files() {
     let world = World::new();
-    // The files that the runtime opens at its start are closed by then, and leave no gaps.
+    // By then the files that the runtime opens at startup are closed, and leave no gaps in the
+    // descriptor numbers.
     neighbour_is_well(&world, "first");
     let mut taken = Vec::new();
     while taken
@@ -395,7 +397,7 @@ fn last_files() {
     world.host.wait("sandbox", |event| created(event)?.ok());
 }
 
-/// A mebibyte in pieces of 32 KiB, after a word from outside.
+/// Waits for input on stdin, then writes 1 MiB in 32 KiB pieces.
 const POURS: &str = r#"(module
     (import "wasi_snapshot_preview1" "fd_read" (func $read (param i32 i32 i32 i32) (result i32)))
     (import "wasi_snapshot_preview1" "fd_write" (func $write (param i32 i32 i32 i32) (result i32)))

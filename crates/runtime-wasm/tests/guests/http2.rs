@@ -1,4 +1,4 @@
-//! Requests that reach a service in HTTP/2, or without a connection.
+//! Requests that reach a service over HTTP/2, or without a connection.
 
 use bytes::Bytes;
 use coracle_runtime::{

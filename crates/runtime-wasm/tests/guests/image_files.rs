@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use crate::registry::{IMAGE_CONFIG, digest};
 use crate::support::{World, spec};
 
-/// A tar archive. Contents that begin with `/` make a link.
+/// Builds a tar archive. An entry whose contents begin with `/` becomes a link.
 fn tar(entries: &[(&str, &[u8])]) -> Vec<u8> {
     let mut archive = tar::Builder::new(Vec::new());
     for (path, bytes) in entries {
@@ -56,8 +56,8 @@ fn archive(config: &Value, layers: &[Vec<u8>]) -> Vec<u8> {
         .collect::<Vec<_>>())
 }
 
-/// Exits with the first byte of the file `page` plus `more`, or with only `more`. Then the file has
-/// another first byte.
+/// A module that exits with the first byte of the file `page` plus `more`, or with just `more`. It
+/// then changes the file's first byte.
 fn module(more: u8) -> Vec<u8> {
     wat::parse_str(format!(
         r#"(module

@@ -1,4 +1,4 @@
-//! Images of a registry, from the pull to the run and the removal.
+//! Pulling, running and removing images from a registry.
 
 use coracle_runtime::{ImageInfo, PullPolicy, RuntimeCommand, RuntimeEvent};
 use coracle_runtime_wasm::WasmOptions;

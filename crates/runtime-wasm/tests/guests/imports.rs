@@ -17,8 +17,8 @@ fn reported(world: &World) -> String {
     })
 }
 
-/// A command with these imports, which has `body` for a `run`. There `$f` is the function `f` of
-/// the instance `$called`.
+/// A command with these imports, whose `run` function is `body`. In the body, `$f` is the function
+/// `f` of the instance `$called`.
 fn command(imports: &str, body: &str) -> String {
     format!(
         r#"(component {imports}

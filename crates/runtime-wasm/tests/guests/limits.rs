@@ -19,7 +19,7 @@ fn grows(steps: u32) -> String {
     )
 }
 
-/// Returns from a recursion of this depth, with about 100 bytes a level.
+/// Recurses to this depth and returns, using about 100 bytes per level.
 fn recurses(depth: u32, padding: &str) -> String {
     let types = "i64 ".repeat(12);
     let values = "(local.get 1) ".repeat(12);
@@ -47,7 +47,7 @@ fn a_deep_recursion_fits_the_stack_on_quick_and_on_optimised_code_unless_the_nod
     }
 }
 
-/// Allocates arrays of 64 KiB, and keeps them alive or not.
+/// Allocates 64 KiB arrays, and keeps them alive if `keeps` is true.
 fn allocates(mebibytes: u32, keeps: bool) -> String {
     let next = if keeps {
         "(local.get $list)"
@@ -219,8 +219,8 @@ fn a_guest_that_used_up_its_fuel_ends_and_one_with_enough_does_not() {
 #[test]
 fn a_rate_of_fuel_slows_a_guest_and_does_not_end_it() {
     let world = World::new();
-    // Some 100 million instructions at 500 million a second; the guest waits off each slice's
-    // overrun.
+    // This is about 100 million instructions at 500 million per second. The guest pauses after each
+    // slice to pay off its overrun.
     let counts = r#"(module (func (export "_start") (local $i i32)
         (loop $again
             (local.set $i (i32.add (local.get $i) (i32.const 1)))
@@ -252,7 +252,7 @@ fn a_limited_spinner_gets_its_share_of_time() {
     assert_eq!(world.exit(&id).code, 137);
 }
 
-/// Has this thread, and all that it starts from now on, run on the processor that it is on.
+/// Pins this thread, and any threads that it starts later, to its current CPU.
 #[cfg(target_os = "linux")]
 fn stay_on_one_processor() {
     #[expect(
@@ -269,8 +269,8 @@ fn stay_on_one_processor() {
     assert_eq!(result, 0);
 }
 
-/// Only Linux has priorities of threads. They order the threads of one CPU. With several CPUs,
-/// other tests' load may leave a whole CPU to the guests without requests.
+/// Only Linux has thread priorities, and they rank only the threads on one CPU. With several CPUs,
+/// load from other tests could leave a whole CPU to the guests that have no CPU request.
 #[cfg(target_os = "linux")]
 #[test]
 fn guests_that_all_want_more_than_there_is_have_it_by_their_requests() {
@@ -283,7 +283,7 @@ fn guests_that_all_want_more_than_there_is_have_it_by_their_requests() {
 
 #[cfg(target_os = "linux")]
 fn they_have_it_by_their_requests() {
-    // It counts for some 100 ms, and says that it has.
+    // This guest counts for about 100 ms, and then reports that it has finished.
     let counts = r#"(module
         (import "wasi_snapshot_preview1" "fd_write" (func $write (param i32 i32 i32 i32) (result i32)))
         (memory (export "memory") 1)

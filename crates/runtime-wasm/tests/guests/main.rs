@@ -1,4 +1,4 @@
-//! Guests, run by the runtime as an agent runs them.
+//! Runs guests through the runtime, the way an agent does.
 
 mod commands;
 mod disk_usage;

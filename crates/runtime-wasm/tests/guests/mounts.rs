@@ -1,4 +1,4 @@
-//! Single files and paths of the node, for guests of each version of WASI.
+//! Mounts of single files and host paths, for guests of each WASI version.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -44,7 +44,7 @@ pub(crate) fn host_path(path: &Path, protected: &[PathBuf]) -> VolumeSource {
     }
 }
 
-/// `volume` or `volume/part`, at a path.
+/// Mounts `volume` or `volume/part` at a path.
 pub(crate) fn mount(source: &str, path: &str) -> Mount {
     let (volume, part) = source
         .split_once('/')

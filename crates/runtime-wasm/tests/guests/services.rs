@@ -59,12 +59,12 @@ fn serving(world: &World) -> ContainerId {
     id
 }
 
-/// A whole exchange over a new stream of the runtime's.
+/// Sends a request over a new stream from the runtime, and returns the whole response.
 fn exchange(world: &World, request: &str) -> String {
     speak(world.open(3000).unwrap(), request)
 }
 
-/// Sends a request and reads until the other side ends.
+/// Sends a request and reads until the other side closes.
 fn speak(mut stream: ByteStream, request: &str) -> String {
     use std::future::poll_fn;
     let exchanged = async {
@@ -92,7 +92,7 @@ fn speak(mut stream: ByteStream, request: &str) -> String {
         .block_on(exchanged)
 }
 
-/// The two ends of a stream in memory.
+/// Returns the two ends of an in-memory stream.
 fn duplex(capacity: usize) -> (coracle_runtime::ByteStream, coracle_runtime::ByteStream) {
     let (near, far) = tokio::io::duplex(capacity);
     let stream = tokio_util::compat::TokioAsyncReadCompatExt::compat;
@@ -287,12 +287,12 @@ fn a_request_ends_with_whoever_waits_for_its_client() {
     .unwrap();
     block_on(world.host.gate_reached());
     drop(served);
-    // As below.
+    // The gate stays shut, so the service can exit only because the connection was dropped.
     world.send(RuntimeCommand::StopContainer(id.clone()));
     assert_eq!(world.exit(&id).code, 0);
 }
 
-/// A stream that breaks when it is told to. Like a socket, it wakes only its last reader.
+/// A stream that breaks on demand. Like a socket, it wakes only its last reader.
 struct Fragile {
     stream: ByteStream,
     state: Arc<Mutex<State>>,
@@ -383,7 +383,7 @@ fn read_some(stream: &mut ByteStream) -> std::io::Result<Vec<u8>> {
     Ok(buffer)
 }
 
-/// Sends a request and reads its answer, which is chunked; the stream stays open.
+/// Sends a request and reads its chunked response, leaving the stream open.
 fn answer_once(stream: &mut ByteStream, request: &str) -> String {
     let sent = std::future::poll_fn(|cx| stream.as_mut().poll_write(cx, request.as_bytes()));
     let sent = tokio::runtime::Builder::new_current_thread()
@@ -411,7 +411,7 @@ fn a_request_ends_with_its_client() {
     assert_eq!(block_on(sent).unwrap(), request.len());
     block_on(world.host.gate_reached());
     drop(stream);
-    // The gate stays shut: nothing but the client's end lets the service end.
+    // The gate stays shut, so only the client's disconnect lets the service exit.
     world.send(RuntimeCommand::StopContainer(id.clone()));
     assert_eq!(world.exit(&id).code, 0);
 }

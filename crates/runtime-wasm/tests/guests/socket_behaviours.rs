@@ -1,5 +1,5 @@
-//! One program's sockets on the virtual network, and on the machine's loopback under wasmtime's own
-//! WASI.
+//! Compares one program's sockets on the virtual network with the same program on the machine's
+//! loopback, under wasmtime's own WASI.
 
 use coracle_test_targets::needs_wasm_targets;
 use wasmtime::component::{Component, Linker, ResourceTable};

@@ -1,4 +1,4 @@
-//! Sockets of guests on the virtual network: a program of the standard library in several pods and
+//! Guest sockets on the virtual network, tested with a `std` program in several pods and
 //! containers.
 
 use std::net::{Ipv4Addr, SocketAddr};
@@ -19,7 +19,7 @@ pub(crate) fn program() -> &'static [u8] {
     PROGRAM.get_or_init(|| build("sockets"))
 }
 
-/// A program of `tests/programs` that is one file.
+/// Builds a single-file program from `tests/programs`.
 pub(crate) fn build(name: &str) -> Vec<u8> {
     let source = format!("{}/tests/programs/{name}.rs", env!("CARGO_MANIFEST_DIR"));
     let folder = tempfile::tempdir().unwrap();
@@ -82,7 +82,7 @@ fn start_with(
     id
 }
 
-/// Runs the program to its end, and returns its output.
+/// Runs the program to completion, and returns its output.
 #[track_caller]
 fn run(world: &World, pod: &str, container: &str, args: &[&str]) -> String {
     let id = start(world, pod, container, args);
@@ -94,7 +94,7 @@ fn run(world: &World, pod: &str, container: &str, args: &[&str]) -> String {
     said
 }
 
-/// Starts the program and waits until it has its port.
+/// Starts the program and waits until it has bound its port.
 fn serving(world: &World, pod: &str, container: &str, args: &[&str]) -> ContainerId {
     let id = start(world, pod, container, args);
     world.wait_for_output(&id);
@@ -241,7 +241,7 @@ fn what_listens_on_loopback_is_reached_from_inside_alone() {
         "error ConnectionRefused\n"
     );
     assert!(run(&world, POD, "client", &["ask", "localhost:7000", "hi"]).contains("heard \"hi\""));
-    // A port-forward has this source.
+    // A port-forward connects from this address.
     let from = Some(SocketAddr::from((Ipv4Addr::LOCALHOST, 0)));
     let stream = block_on(world.runtime.open(StreamSpec::Port {
         pod: POD.into(),
@@ -295,7 +295,7 @@ fn datagrams_go_between_pods_and_come_back_to_the_port_that_sent_them() {
         run(&world, OTHER_POD, "again", &["udp-serve", "0.0.0.0:7000"]),
         "error AddrInUse\n"
     );
-    // A port for streams is another.
+    // The TCP port with the same number is independent.
     serving(&world, OTHER_POD, "streams", &["serve", "0.0.0.0:7000"]);
 }
 
@@ -371,7 +371,7 @@ fn connections_that_a_full_container_has_no_memory_for_are_refused() {
         run(&world, POD, "client", &["take", "10.42.0.6:7000", "200"]),
         "error ConnectionRefused\n"
     );
-    // The incoming traffic has not ended the guest.
+    // The incoming traffic has not terminated the guest.
     world.send(RuntimeCommand::StopContainer(server.clone()));
     assert_eq!(world.exit(&server).code, 143);
 }

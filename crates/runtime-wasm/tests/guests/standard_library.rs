@@ -1,4 +1,4 @@
-//! A program of the standard library: its arguments, variables and files.
+//! Tests the arguments, environment variables and files of a program that uses `std`.
 
 use std::process::Command;
 use std::sync::OnceLock;
@@ -86,7 +86,7 @@ no folder: true
 slept 0 s, 0 s by the wall
 "#;
 
-/// Runs the program with `own` as its own folder.
+/// Runs the program with `own` as its private directory.
 fn check_with(own: VolumeSource) {
     let world = World::new();
     world.runtime.import("everything", everything()).unwrap();

@@ -1,4 +1,4 @@
-//! A host that records its events, and short ways to run guests on it.
+//! A host that records events, and helpers for running guests on it.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -19,7 +19,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::Semaphore;
 use tokio_util::compat::FuturesAsyncReadCompatExt as _;
 
-/// Longer than anything here takes, on any machine: a test that gets here has failed.
+/// Longer than anything here takes on any machine, so a test that waits this long has failed.
 const PATIENCE: Duration = Duration::from_mins(2);
 
 #[derive(Debug, Default)]
@@ -27,14 +27,14 @@ pub(crate) struct Host {
     heard: Mutex<Heard>,
     changed: Condvar,
     runtime: OnceLock<Weak<WasmRuntime>>,
-    /// Closed with this.
+    /// The channel closes when this host is dropped.
     exists: OnceLock<mpsc::Sender<()>>,
     /// A connection to [`GATE`] waits here, and is refused.
     gate: Arc<Gate>,
     pub(crate) first_client: Mutex<Option<FirstClient>>,
 }
 
-/// A client that connects at the moment when a port opens in a shared sandbox.
+/// A client that connects the moment a port opens in a shared sandbox.
 pub(crate) struct FirstClient(pub(crate) Connecting);
 
 impl std::fmt::Debug for FirstClient {
@@ -43,7 +43,7 @@ impl std::fmt::Debug for FirstClient {
     }
 }
 
-/// A port that answers only when the test says so.
+/// A port that responds only when the test allows it.
 pub(crate) const GATE: u16 = 5000;
 
 #[derive(Debug)]
@@ -90,7 +90,7 @@ impl RuntimeHost for Host {
         self.changed.notify_all();
     }
 
-    /// A world in which every name is the pod itself, but for the other pod's address.
+    /// Routes every destination to the pod itself, except for the other pod's address.
     fn connect(&self, from: &Uid, to: Destination) -> Connecting {
         let runtime = self.runtime.get().and_then(Weak::upgrade);
         let pod = to
@@ -157,7 +157,7 @@ impl RuntimeHost for Host {
 }
 
 impl Host {
-    /// Waits for the first event that answers the question.
+    /// Waits for the first event that matches.
     pub(crate) fn wait<T>(
         &self,
         what: &str,
@@ -208,7 +208,7 @@ impl Host {
         told.collect()
     }
 
-    /// The only container's usage, from the last `Stats`, which is taken out.
+    /// Removes the last `Stats` event, and returns the usage of its only container.
     fn take_usage(&self) -> Usage {
         let mut heard = self.heard.lock().unwrap();
         let usage = heard.events.iter().rev().find_map(|event| match event {
@@ -223,7 +223,7 @@ impl Host {
 }
 
 impl Host {
-    /// Waits until a guest stands before the gate.
+    /// Waits until a guest is blocked at the gate.
     pub(crate) async fn gate_reached(&self) {
         let _ = self.gate.reached.acquire().await;
     }
@@ -241,7 +241,7 @@ pub(crate) struct World {
     pulls: std::cell::Cell<u64>,
 }
 
-/// A second pod, which is there when a test asks for it.
+/// A second pod, which is created only if a test asks for it.
 pub(crate) const OTHER_POD: &str = "7d1f5f2e-0000-4000-8000-000000000002";
 const ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 42, 0, 5));
 pub(crate) const OTHER_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 42, 0, 6));
@@ -291,17 +291,17 @@ impl World {
         self.send(RuntimeCommand::CreateSandbox(sandbox));
     }
 
-    /// Waits until a container has said something.
+    /// Waits until a container has written any output.
     pub(crate) fn wait_for_output(&self, id: &ContainerId) {
         self.wait_for_log(id, "stdout", "");
     }
 
-    /// Waits until a container has said this.
+    /// Waits until a container has logged `words`.
     pub(crate) fn wait_for_log(&self, id: &ContainerId, stream: LogStreamName, words: &str) {
         self.wait_for_log_times(id, stream, words, 1);
     }
 
-    /// Waits until a container has said these words repeatedly.
+    /// Waits until a container has logged these words the given number of times.
     pub(crate) fn wait_for_log_times(
         &self,
         id: &ContainerId,
@@ -338,8 +338,8 @@ impl World {
         world
     }
 
-    /// Drops the runtime, and waits until nothing of it is left: everything that runs there has the
-    /// host.
+    /// Drops the runtime and waits until all of its tasks are gone, which it detects because each
+    /// of them holds the host.
     pub(crate) fn end(self) {
         let Self { host, runtime, .. } = self;
         let (exists, gone) = mpsc::channel();
@@ -409,13 +409,13 @@ impl World {
         id
     }
 
-    /// Runs the text of a module to its end.
+    /// Runs a module in text format to completion.
     pub(crate) fn run(&self, wat: &str, change: impl FnOnce(&mut ContainerSpec)) -> Exit {
         let id = self.launch(wat, change);
         self.exit(&id)
     }
 
-    /// Starts the text of a module.
+    /// Starts a module in text format.
     pub(crate) fn launch(&self, wat: &str, change: impl FnOnce(&mut ContainerSpec)) -> ContainerId {
         self.runtime.import("guest", wat.as_bytes()).unwrap();
         let mut spec = spec("guest");
@@ -473,7 +473,7 @@ impl World {
     }
 }
 
-/// A program of `tests/guests`, built once a test run.
+/// A program from `tests/guests`, built once per test run.
 pub(crate) fn component(name: &str) -> Vec<u8> {
     static BUILT: OnceLock<PathBuf> = OnceLock::new();
     let target = BUILT.get_or_init(|| {
@@ -519,7 +519,7 @@ pub(crate) fn block_on<T>(future: impl Future<Output = T>) -> T {
     done.expect("it ends sooner")
 }
 
-/// Sends something, ends its way, and reads until the other side ends.
+/// Sends a message, closes the write half, and reads until the other side closes.
 pub(crate) fn exchange_over(stream: ByteStream, said: &str) -> String {
     block_on(async {
         let mut stream = stream.compat();
@@ -531,7 +531,7 @@ pub(crate) fn exchange_over(stream: ByteStream, said: &str) -> String {
     })
 }
 
-/// Gives back all that comes.
+/// Echoes everything that it receives.
 pub(crate) fn echo(stream: ByteStream) {
     block_on(async {
         let (mut from, mut to) = tokio::io::split(stream.compat());
@@ -558,8 +558,8 @@ pub(crate) fn filler() -> String {
     "f64.const 0 drop ".repeat(60_000)
 }
 
-/// Asks a handler that starts its answer and traps at the first byte of the request's body. Checks
-/// that the client and the log can tell.
+/// Calls a handler that starts its response and then traps at the first byte of the request body.
+/// Checks that both the client and the log show the failure.
 pub(crate) fn check_broken_answer(world: &World, id: &ContainerId) {
     let mut stream = world.open(8080).unwrap().compat();
     let answer = block_on(async {

@@ -1,4 +1,4 @@
-//! Containers whose standard streams are a terminal, and clients at it.
+//! Containers whose standard streams are a terminal, and the clients attached to them.
 
 use coracle_runtime::{
     ContainerId, RuntimeCommand, Session, SessionKind, SessionSpec, Terminal, TerminalSize,
@@ -37,7 +37,7 @@ fn session(world: &World, kind: SessionKind) -> Client {
     }
 }
 
-/// A client at the terminal.
+/// A client attached to the terminal.
 struct Client {
     session: Session,
     seen: String,

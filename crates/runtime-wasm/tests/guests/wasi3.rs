@@ -1,4 +1,4 @@
-//! Guests of WASI 0.3: commands, and services whose instances answer many requests.
+//! WASI 0.3 guests: commands, and services whose instances handle many requests.
 
 use std::future::poll_fn;
 use std::path::PathBuf;
@@ -75,7 +75,7 @@ fn start(world: &World, pod: &str, container: &str, args: &[&str], limits: Limit
     id
 }
 
-/// Runs a command to its end.
+/// Runs a command to completion.
 fn run(world: &World, container: &str, args: &[&str], limits: Limits) -> (Exit, String) {
     let id = start(world, POD, container, args, limits);
     (world.exit(&id), world.log(&id, "stdout"))
@@ -98,12 +98,12 @@ pub(crate) fn serving(world: &World, limits: Limits) -> ContainerId {
     id
 }
 
-/// Asks the service on a connection of its own; its answer without the head's other lines.
+/// Sends a request over a new connection, and returns the response's status and body.
 fn get(world: &World, path: &str) -> (u16, String) {
     split(&exchange_over(world.open(8080).unwrap(), &request(path)))
 }
 
-/// Asks, and does not wait for the answer.
+/// Sends a request without waiting for the response.
 fn begin(world: &World, path: &str) -> ByteStream {
     let mut stream = world.open(8080).unwrap();
     block_on(poll_fn(|cx| {
@@ -113,8 +113,8 @@ fn begin(world: &World, path: &str) -> ByteStream {
     stream
 }
 
-/// Makes instances spin one after another. A request sent earlier could share a spinning instance
-/// and wait for ever.
+/// Makes instances spin, one after another. A request sent any earlier could share a spinning
+/// instance and wait forever.
 fn spin(world: &World, id: &ContainerId, instances: usize) -> Vec<ByteStream> {
     let begun = |times| {
         let spinning = begin(world, "/spin");
@@ -131,7 +131,7 @@ fn request(path: &str) -> String {
 fn split(answer: &str) -> (u16, String) {
     let (head, body) = answer.split_once("\r\n\r\n").unwrap();
     let status = head.split(' ').nth(1).unwrap().parse().unwrap();
-    // One chunk, and the last one.
+    // The body is one data chunk followed by the final chunk.
     let body = match body.split_once("\r\n") {
         Some((_, chunk)) if head.contains("chunked") => {
             chunk.trim_end_matches("0\r\n\r\n").trim_end_matches("\r\n")
@@ -367,7 +367,7 @@ fn an_instance_that_has_nothing_to_do_goes() {
 #[needs_wasm_targets]
 #[test]
 fn an_instance_answers_a_request_while_another_one_waits() {
-    // With more it could be another that answers.
+    // With more instances, a different one could respond.
     let mut options = WasmOptions::default();
     options.max_instances = 1;
     let world = World::with(options);
@@ -491,7 +491,7 @@ fn a_request_that_spins_ends_with_its_client() {
     let spinning = spin(&world, &id, 1);
     assert_eq!(get(&world, "/count").0, 200);
     drop(spinning);
-    // It would hold the container's end up for ever.
+    // If the request were still spinning, it would block the container's exit forever.
     world.send(RuntimeCommand::StopContainer(id.clone()));
     assert_eq!(world.exit(&id).code, 0);
 }
@@ -543,7 +543,7 @@ fn the_fuel_of_a_service_is_counted_and_ends() {
     assert!(one > 0);
     assert_eq!(get(&world, "/count").0, 200);
     assert!(used() > one);
-    // The request may or may not get an answer.
+    // The request may or may not get a response.
     exchange_over(world.open(8080).unwrap(), &request("/spin"));
     let exit = world.exit(&id);
     assert_eq!(
@@ -555,7 +555,7 @@ fn the_fuel_of_a_service_is_counted_and_ends() {
 #[needs_wasm_targets]
 #[test]
 fn a_client_that_leaves_a_stream_ends_no_task_of_another_request() {
-    // With more, the second request could go to another instance.
+    // With more instances, the second request could go to a different one.
     let mut options = WasmOptions::default();
     options.max_instances = 1;
     let world = World::with(options);

@@ -1,5 +1,5 @@
-//! Exercises the standard library on WASI 0.1 and prints the results. The first folder is given,
-//! the second its own.
+//! Exercises the standard library on WASI 0.1 and prints the results. The first directory holds the
+//! input, and the second is the program's own.
 
 use std::collections::HashMap;
 use std::fs::{

@@ -1,5 +1,5 @@
-//! Prints how sockets behave on the loopback, one line for each behaviour. No line depends on a
-//! port number or on timing.
+//! Prints how sockets behave on loopback, one line per behavior. No line depends on a port number
+//! or on timing.
 
 use std::io::{
     ErrorKind, Read as _, Write as _, self,
@@ -23,7 +23,7 @@ fn rest(stream: &mut TcpStream) -> io::Result<String> {
     stream.read_to_string(&mut text).map(|_| text)
 }
 
-/// A kernel reports a closed peer after its answer has arrived.
+/// A kernel reports a closed peer only after the peer's reply has arrived.
 fn write_until_refused(stream: &mut TcpStream) -> io::Result<()> {
     (0..100_000).try_for_each(|_| stream.write(b"x").map(drop))
 }

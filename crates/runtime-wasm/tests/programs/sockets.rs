@@ -4,7 +4,7 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream, ToSocketAddrs, UdpSocket};
 use std::time::Duration;
 
-/// Prints, and leaves it as the termination message of the container.
+/// Prints a message, and also stores it as the container's termination message.
 macro_rules! say {
     ($($words:tt)*) => {
         let words = format!($($words)*);
@@ -37,7 +37,7 @@ fn main() {
     }
 }
 
-/// Answers each line with its sender.
+/// Replies to each line with its sender's address.
 fn serve(address: &str) -> std::io::Result<()> {
     let listener = TcpListener::bind(address)?;
     say!("listening at {}", listener.local_addr()?);
@@ -51,14 +51,14 @@ fn serve(address: &str) -> std::io::Result<()> {
             line.trim(),
             peer.ip()
         );
-        // A client that only probes the port reads no answer.
+        // A client that only probes the port does not read the reply.
         let _ = stream.write_all(answer.as_bytes());
     }
 }
 
 /// Connects until the node has no socket for it, and prints the count.
 fn crowd(to: &str) -> std::io::Result<()> {
-    // The C library opens the guest's folders at their first use, which takes a descriptor as well.
+    // The C library opens the guest's directories on first use, which also takes a descriptor.
     std::fs::metadata("/")?;
     let mut kept = Vec::new();
     loop {
@@ -141,7 +141,7 @@ fn lookup(name: &str) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Answers each datagram.
+/// Replies to each datagram.
 fn udp_serve(address: &str) -> std::io::Result<()> {
     let socket = UdpSocket::bind(address)?;
     say!("bound to {}", socket.local_addr()?);
@@ -158,7 +158,7 @@ fn udp_serve(address: &str) -> std::io::Result<()> {
     }
 }
 
-/// Sends a datagram from port 6000 and waits for the answer.
+/// Sends a datagram from port 6000 and waits for the reply.
 fn udp_ask(to: &str, question: &str) -> std::io::Result<()> {
     let socket = UdpSocket::bind("0.0.0.0:6000")?;
     let question = match question.strip_prefix("long:") {
@@ -173,7 +173,7 @@ fn udp_ask(to: &str, question: &str) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Sends until there is an answer.
+/// Keeps sending until there is a reply.
 fn udp_insist(to: &str, question: &str) -> std::io::Result<()> {
     let socket = UdpSocket::bind("0.0.0.0:0")?;
     socket.set_nonblocking(true)?;
@@ -189,7 +189,7 @@ fn udp_insist(to: &str, question: &str) -> std::io::Result<()> {
     }
 }
 
-/// Binds sockets until there are no more to be had.
+/// Binds sockets until it hits the limit.
 fn many() -> std::io::Result<()> {
     let mut kept = Vec::new();
     loop {

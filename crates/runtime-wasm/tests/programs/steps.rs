@@ -13,7 +13,7 @@ const ENOSPC: i32 = 51;
 const EXDEV: i32 = 75;
 
 unsafe extern "C" {
-    /// The standard library makes no links on WASI; the C library does.
+    /// The standard library cannot create symbolic links on WASI, but the C library can.
     fn symlink(target: *const c_char, path: *const c_char) -> c_int;
     fn pwrite(fd: c_int, bytes: *const u8, count: usize, offset: u64) -> isize;
 }
@@ -87,7 +87,7 @@ fn one(words: &[&str], held: &mut Vec<fs::File>) -> io::Result<String> {
         ["rename", from, to] => fs::rename(from, to)?,
         ["link", from, to] => fs::hard_link(from, to)?,
         ["symlink", target, path] => {
-            // SAFETY: both are texts with an end.
+            // SAFETY: both arguments are NUL-terminated strings.
             if unsafe { symlink(CString::new(target)?.as_ptr(), CString::new(path)?.as_ptr()) } != 0
             {
                 return Err(io::Error::last_os_error());

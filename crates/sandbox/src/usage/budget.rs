@@ -7,7 +7,7 @@ use coracle_runtime::Footprint;
 
 use super::lock;
 
-/// A change does not fit into a limit. It is the cause of an error of the kind
+/// A change would exceed a limit. This is the source of an error of kind
 /// [`std::io::ErrorKind::StorageFull`].
 #[derive(Debug, thiserror::Error)]
 #[error("no space left: {subject} may hold at most {limit} bytes")]
@@ -19,7 +19,7 @@ pub struct Full {
 /// The usage of one directory or of a whole pod, with its limit.
 #[derive(Debug, Default)]
 pub(super) struct Budget {
-    /// What it is for, and how a user changes the limit.
+    /// Describes what the budget covers and how a user can change its limit, for error messages.
     subject: String,
     state: Mutex<State>,
 }
@@ -28,15 +28,16 @@ pub(super) struct Budget {
 struct State {
     /// In bytes.
     limit: Option<u64>,
-    /// The files that have a name, and the reservations of changes in progress.
+    /// The files that are still linked, plus the reservations of changes in progress.
     named: Footprint,
-    /// The files that lost their last name while they were open.
+    /// The files that were unlinked while still open.
     unlinked: Vec<Arc<OpenInode>>,
 }
 
 impl State {
     fn used(&mut self) -> Footprint {
-        // Nothing reports the last close of a file, so each look at the usage checks for it.
+        // There is no notification when a file is finally closed, so check on every read of the
+        // usage.
         self.unlinked.retain(|inode| inode.is_open());
         self.unlinked
             .iter()
@@ -105,10 +106,10 @@ pub(super) struct OpenInode(Mutex<Opened>);
 
 #[derive(Debug)]
 struct Opened {
-    /// Streams share a descriptor with the guest's handle, so only its last reference tells when it
-    /// closes.
+    /// Streams share a descriptor with the guest's handle, so it is closed only when its last
+    /// reference is dropped.
     descriptors: Vec<Weak<File>>,
-    /// Its size, once it has no name.
+    /// The file's size, once it has been unlinked.
     unlinked: Option<Footprint>,
 }
 
@@ -127,8 +128,8 @@ impl OpenInode {
             .any(|descriptor| descriptor.strong_count() > 0)
     }
 
-    /// Adds a descriptor. Returns false if all others have closed: the inode's number may belong to
-    /// another file by now.
+    /// Adds a descriptor. Returns `false` if all the others have closed, because the inode number
+    /// may belong to another file by now.
     pub(super) fn join(&self, descriptor: &Arc<File>) -> bool {
         let mut opened = lock(&self.0);
         opened
@@ -141,7 +142,7 @@ impl OpenInode {
         is_open
     }
 
-    /// Sets the size of the file, which has no name any more. Returns true the first time.
+    /// Sets the size of an unlinked file. Returns `true` the first time.
     pub(super) fn set_unlinked(&self, size: Footprint) -> bool {
         lock(&self.0).unlinked.replace(size).is_none()
     }

@@ -27,14 +27,15 @@ pub struct FileMeter {
 }
 
 impl FileMeter {
-    /// Takes note of a new descriptor in the directory of `meter`. Even one that only reads keeps
-    /// an unlinked file on the disk.
+    /// Registers a new descriptor in the directory of `meter`. Read-only descriptors count too,
+    /// because they also keep an unlinked file on disk.
     ///
     /// # Errors
     ///
-    /// When the system does not report the file's metadata.
+    /// Fails if the file's metadata cannot be read.
     pub fn new(meter: Option<&Meter>, file: &Arc<File>) -> io::Result<Self> {
-        // A pipe takes no space, and a write to it could hold the directory's lock for ever.
+        // Do not meter pipes: they take no space, and a write to one could hold the directory's
+        // lock forever.
         let is_regular = file.metadata()?.is_file();
         let meter = meter.filter(|_| is_regular).cloned().unwrap_or_default();
         let inode = meter.opened(file)?;
@@ -45,14 +46,14 @@ impl FileMeter {
     ///
     /// # Errors
     ///
-    /// [`io::ErrorKind::StorageFull`] if they do not all fit into the limits. None is written then.
-    /// Otherwise the system's error.
+    /// Returns [`io::ErrorKind::StorageFull`], without writing anything, if the bytes would exceed
+    /// a limit. Any other error comes from the operating system.
     pub fn write(&self, file: &File, position: Position, bytes: &[u8]) -> io::Result<u64> {
         let end = |length: u64| match position {
             Position::At(offset) => offset.saturating_add(bytes.len() as u64),
             Position::End => length.saturating_add(bytes.len() as u64),
         };
-        // An empty write extends no file, wherever it begins.
+        // An empty write never extends a file, whatever its offset.
         let new_length = |length: u64| {
             if bytes.is_empty() {
                 length
@@ -71,14 +72,14 @@ impl FileMeter {
     ///
     /// # Errors
     ///
-    /// As for [`Self::write`].
+    /// Fails in the same cases as [`Self::write`].
     pub fn set_len(&self, file: &File, length: u64) -> io::Result<()> {
         self.change(file, |_| length, |_| file.set_len(length))
             .map(drop)
     }
 
-    /// Runs `work` if the new length fits. Both functions get the present length, which is also the
-    /// result.
+    /// Runs `work` if the new length fits within the limits. Both closures receive the current
+    /// length, which is also returned.
     fn change(
         &self,
         file: &File,
@@ -93,7 +94,7 @@ impl FileMeter {
             change.reserve(growth)?;
         }
         let result = work(before.len());
-        // A failed write may have written a part.
+        // Record the actual size even after an error, because a failed write may have been partial.
         if expected != cost(&before) {
             change.record_resize(&self.inode, &before, &Metadata::from_file(file)?);
         }
@@ -106,7 +107,8 @@ fn write_at(file: &File, bytes: &[u8], offset: u64) -> io::Result<()> {
     std::os::unix::fs::FileExt::write_all_at(file, bytes, offset)
 }
 
-/// The system finds the end, because a process outside the node may append to the same file.
+/// Lets the OS find the end of the file, because a process outside the node may be appending to it
+/// too.
 #[cfg(unix)]
 fn append(mut file: &File, bytes: &[u8], _length: u64) -> io::Result<()> {
     use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};

@@ -1,12 +1,12 @@
-//! The running count of one volume, or of one container's root.
+//! The running disk usage of one volume, or of one container's root.
 //!
-//! Each change takes the ledger's lock, reserves the most that it may need, runs, and records the
-//! sizes before and after it. So the count is exact however many guests write, and a guest that is
-//! killed leaves no change half counted.
+//! Each change takes the ledger's lock, reserves the most that it could need, runs, and records the
+//! sizes before and after. The count is therefore exact however many guests write, and a killed
+//! guest never leaves a change half counted.
 //!
-//! An inode costs its length in whole blocks, and at least one block. So a limit on bytes also
-//! limits inodes. Holes count too: some file systems report allocated blocks only seconds after a
-//! write, and a write into a hole must not exceed the limit.
+//! An inode costs its length rounded up to whole blocks, with a minimum of one block, so a limit on
+//! bytes also limits inodes. Holes count too: some file systems report allocated blocks only
+//! seconds after a write, and writing into a hole must not exceed the limit.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -23,15 +23,15 @@ use super::lock;
 use super::walk::{WalkError, walk};
 use crate::volume::{Identity, identity, links};
 
-/// The unit in which files count.
+/// File sizes are rounded up to a multiple of this.
 pub(crate) const BLOCK_BYTES: u64 = 4_096;
-/// The least pause between two walks of a claim.
+/// The minimum pause between two walks of a claim.
 const RECOUNT_PAUSE_MIN: Duration = Duration::from_secs(2);
 /// The pause after a walk lasts this many times as long as the walk, so that a guest at its limit
 /// cannot keep the disk busy.
 const RECOUNT_PAUSE_FACTOR: u32 = 20;
 
-/// What an inode counts as.
+/// Returns the usage that an inode is charged for.
 pub(crate) fn cost(found: &Metadata) -> Footprint {
     cost_of_length(found.len())
 }
@@ -52,8 +52,8 @@ pub(super) struct Ledger {
     pub(super) budget: Budget,
     /// The budget of the whole pod, for files that are removed with it.
     pod: Option<Arc<Budget>>,
-    /// The directory of a claim. Containers and administrators may change it unseen, so a full
-    /// claim is counted again.
+    /// The directory, if this ledger is for a claim. Containers and administrators can change a
+    /// claim without the node noticing, so it is recounted when it appears full.
     claim: Option<PathBuf>,
     /// Locked during a change. It holds the earliest time of the next walk.
     turn: Mutex<Option<Instant>>,
@@ -63,7 +63,7 @@ pub(super) struct Ledger {
 #[derive(Debug, Default)]
 struct OpenInodes {
     by_identity: BTreeMap<Identity, Arc<OpenInode>>,
-    /// The number of entries at which those of closed files are removed.
+    /// The number of entries at which closed files are swept from the map.
     sweep_at: usize,
 }
 
@@ -86,7 +86,7 @@ impl Ledger {
         }
     }
 
-    /// Sets the count to what is in the ledger's directory, unless a walk has just done so.
+    /// Recounts the ledger's directory, unless it was walked recently.
     pub(super) fn count(&self, directory: &Path) -> Result<(), WalkError> {
         self.count_in_turn(&mut lock(&self.turn), directory)
     }
@@ -101,7 +101,8 @@ impl Ledger {
             return Ok(());
         }
         let measured = walk(directory, cost);
-        // Guests run as the node's user, so they cannot write where the walk may not read.
+        // Guests run as the node's user, so they cannot write anywhere that the walk is not allowed
+        // to read.
         let error = measured
             .error
             .filter(|error| error.cause.kind() != io::ErrorKind::PermissionDenied);
@@ -119,9 +120,10 @@ impl Ledger {
         Ok(())
     }
 
-    /// Gives everything back to the pod's budget, because the directory was removed.
+    /// Returns all usage to the pod's budget, because the directory was removed.
     pub(super) fn close(&self) {
         let _turn = lock(&self.turn);
+        // A limit of zero makes any later growth fail.
         self.budget.set_limit(Some(0));
         self.replace(self.budget.named(), Footprint::default());
     }
@@ -136,8 +138,8 @@ impl Ledger {
     }
 
     fn replace(&self, before: Footprint, after: Footprint) {
-        // The files of an image were never counted, so removing one may free less than its size.
-        // The pod gets back only that much.
+        // An image's files were never counted, so removing one may free less than its size. Credit
+        // the pod with only what was actually freed.
         let named = self.budget.named();
         self.budget.replace(before, after);
         if let Some(pod) = &self.pod {
@@ -145,7 +147,7 @@ impl Ledger {
         }
     }
 
-    /// Counts a file without a name, at this size, until its last descriptor closes.
+    /// Counts an unlinked file at this size, until its last descriptor closes.
     fn hold(&self, inode: &Arc<OpenInode>, size: Footprint) {
         if inode.set_unlinked(size) {
             self.budget.hold(inode);
@@ -156,12 +158,12 @@ impl Ledger {
     }
 }
 
-/// One pod's way to change a counted directory. The default has no limit, and nobody reads its
-/// count.
+/// One pod's handle for changing a metered directory. The default value has no limit, and nothing
+/// reads its count.
 #[derive(Clone, Debug, Default)]
 pub struct Meter {
     pub(super) ledger: Arc<Ledger>,
-    /// What was added through this meter and its clones, less what was removed.
+    /// The net usage added through this meter and its clones.
     added: Arc<Mutex<Footprint>>,
 }
 
@@ -177,12 +179,12 @@ impl Meter {
         *lock(&self.added)
     }
 
-    /// Whether both count the same directory.
+    /// Whether both meters count the same directory.
     pub(crate) fn shares_ledger(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.ledger, &other.ledger)
     }
 
-    /// Waits for the other changes of the directory, and begins one.
+    /// Begins a change, after waiting for any other change to the directory.
     pub(crate) fn begin(&self) -> Change<'_> {
         Change {
             meter: self,
@@ -191,10 +193,10 @@ impl Meter {
         }
     }
 
-    /// Takes note of a new descriptor of a file. It does not wait for other changes.
+    /// Registers a new descriptor for a file. This does not wait for other changes.
     pub(super) fn opened(&self, descriptor: &Arc<File>) -> io::Result<Arc<OpenInode>> {
-        // A change that unlinks the file takes this lock afterwards. So either it finds the
-        // descriptor, or this call finds no link.
+        // A change takes this lock after it unlinks a file. So either that change finds the
+        // descriptor, or this call sees that the file has no links.
         let mut open = lock(&self.ledger.open);
         let found = Metadata::from_file(descriptor)?;
         if let Some(inode) = open.by_identity.get(&identity(&found))
@@ -224,11 +226,13 @@ pub(crate) struct Change<'a> {
 }
 
 impl Change<'_> {
-    /// Reserves bytes, once for each change. Even zero bytes fail while the usage is above a limit.
+    /// Reserves bytes. Call this at most once per change. Even zero bytes fail while usage is above
+    /// a limit.
     pub(crate) fn reserve(&mut self, bytes: u64) -> io::Result<()> {
         let ledger = &self.meter.ledger;
         let amount = Footprint { bytes, inodes: 0 };
         let mut reserved = ledger.try_add(amount);
+        // Something else may have freed space in a claim, so recount before failing.
         if let (Err(_), Some(directory)) = (&reserved, &ledger.claim) {
             ledger
                 .count_in_turn(&mut self.next_walk, directory)
@@ -247,8 +251,9 @@ impl Change<'_> {
         *added = added.plus(after).minus(before);
     }
 
-    /// Records that an inode has lost a name. `found` is from before the change.
+    /// Records that an inode has been unlinked. `found` is its metadata from before the change.
     pub(crate) fn record_unlink(&self, found: &Metadata) {
+        // Another hard link keeps the file alive, so no space is freed.
         if !found.is_dir() && links(found) > 1 {
             return;
         }

@@ -15,11 +15,11 @@ use super::lock;
 use super::walk::measure_claims;
 use crate::volume::{Identity, identity};
 
-/// The ledgers of the claims that pods of this process mount. A restored claim has its old path but
-/// is another directory.
+/// The ledgers of the claims that this process's pods mount. The key includes the inode, because a
+/// restored claim is a new directory at the old path.
 static CLAIMS: Mutex<BTreeMap<(PathBuf, Identity), Weak<Ledger>>> = Mutex::new(BTreeMap::new());
 
-/// The counts of a pod whose writes the node carries out itself. Reading them never waits for the
+/// The disk usage of a pod whose writes the node performs itself. Reading it never waits for the
 /// disk.
 #[derive(Debug)]
 pub struct PodUsage {
@@ -30,11 +30,11 @@ pub struct PodUsage {
 
 #[derive(Debug, Default)]
 struct Meters {
-    /// By the container's name.
+    /// Keyed by container name.
     roots: BTreeMap<String, Meter>,
-    /// By the volume's name.
+    /// Keyed by volume name.
     empty_dirs: BTreeMap<String, Meter>,
-    /// By the volume's name.
+    /// Keyed by volume name.
     claims: BTreeMap<String, Claim>,
 }
 
@@ -55,8 +55,8 @@ impl Default for PodUsage {
 }
 
 impl PodUsage {
-    /// Counts the files that an `emptyDir` volume has from before a restart of the node, and sets
-    /// its limit in bytes.
+    /// Sets the limit of an `emptyDir` volume in bytes, and counts any files left in it from before
+    /// a restart of the node.
     pub(crate) fn count_empty_dir(
         &self,
         volume: &str,
@@ -76,15 +76,15 @@ impl PodUsage {
         meter.ledger.count(directory).map_err(io::Error::other)
     }
 
-    /// Counts the files of a claim, together with the other pods that mount it, and sets its limit
-    /// in bytes.
+    /// Sets the limit of a claim in bytes, and counts its files. The count is shared with the other
+    /// pods that mount the claim.
     pub(crate) fn count_claim(&self, volume: &str, directory: &Path, limit: u64) -> io::Result<()> {
         let ledger = ledger_of_claim(directory)?;
         ledger.budget.set_limit(Some(limit));
         ledger.count(directory).map_err(io::Error::other)?;
         let mut meters = lock(&self.meters);
-        // The pod keeps its meter when the claim is resized, and has one meter if it names the
-        // claim twice.
+        // Reuse the pod's existing meter if the claim is being resized, or if the pod mounts it
+        // twice.
         let known = meters
             .claims
             .values()
@@ -100,7 +100,7 @@ impl PodUsage {
         Ok(())
     }
 
-    /// The meter of a volume. `None`: it is not counted.
+    /// Returns a volume's meter, or `None` if the volume is not metered.
     pub(crate) fn volume(&self, volume: &str) -> Option<Meter> {
         let meters = lock(&self.meters);
         meters
@@ -110,8 +110,8 @@ impl PodUsage {
             .cloned()
     }
 
-    /// The meter of a container's new root, in the place of its last one. As in Kubernetes, the
-    /// files of the image do not count.
+    /// Creates the meter for a container's new root, replacing that of its previous root. As in
+    /// Kubernetes, the image's files do not count.
     pub(crate) fn new_root(&self, spec: &ContainerSpec) -> Meter {
         let subject = "the container outside its volumes (limits.ephemeral-storage)".to_owned();
         let meter = Meter::new(Arc::new(Ledger::ephemeral(subject, &self.total)));
@@ -143,7 +143,8 @@ impl PodUsage {
         }
     }
 
-    /// The usage of the claims in these directories. It walks them unless the pod counts them all.
+    /// Returns the usage of the claims in these directories. It falls back to walking them unless
+    /// all of them are metered.
     pub fn claims(&self, directories: &[PathBuf]) -> ClaimsUse {
         let meter_of = |directory: &PathBuf| {
             let meters = lock(&self.meters);

@@ -1,8 +1,8 @@
-//! The one walk that measures a directory.
+//! Measures a directory by walking it.
 //!
-//! It goes from one open directory to the next, so depth and path length have no limit, and it
-//! holds only a few descriptors. It follows no symbolic link, enters no other file system, and
-//! counts a file with several hard links once.
+//! The walk moves from one open directory to the next, so it has no limit on depth or path length
+//! and holds only a few descriptors. It does not follow symbolic links or enter other file systems,
+//! and it counts a file with several hard links once.
 
 use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
@@ -18,14 +18,14 @@ use crate::volume::{Identity, expect, identity, links};
 /// The result of a walk.
 #[derive(Debug, Default)]
 pub struct Measured {
-    /// All that the walk could read, including the directory itself.
+    /// The size of everything that the walk could read, including the directory itself.
     pub footprint: Footprint,
-    /// The first error. The walk goes on after it, so that one unreadable directory hides no
-    /// others.
+    /// The first error. The walk continues after an error, so that one unreadable directory does
+    /// not hide the others.
     pub error: Option<WalkError>,
 }
 
-/// A walk could not read some files. A file that vanishes during the walk is no error.
+/// A walk could not read some files. A file that vanishes during the walk is not an error.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot measure all files in {}: {cause}", top.display())]
 pub struct WalkError {
@@ -33,7 +33,8 @@ pub struct WalkError {
     pub(super) cause: io::Error,
 }
 
-/// Measures the allocated space of a directory with all its contents. A missing directory is empty.
+/// Measures the allocated space of a directory and all its contents. A missing directory counts as
+/// empty.
 pub fn measure(top: &Path) -> Measured {
     walk(top, allocated)
 }
@@ -102,19 +103,19 @@ pub(super) fn walk(top: &Path, cost: fn(&Metadata) -> Footprint) -> Measured {
 struct Walk {
     cost: fn(&Metadata) -> Footprint,
     total: Footprint,
-    /// The files with several hard links that were counted.
+    /// The files with several hard links that have already been counted.
     linked: BTreeSet<Identity>,
     error: Option<io::Error>,
 }
 
-/// A directory that a listing has shown.
+/// A directory found in a listing.
 struct Subdirectory {
     name: OsString,
     identity: Identity,
 }
 
 impl Subdirectory {
-    /// Opens it, and nothing that has taken its name since.
+    /// Opens the directory, failing if something else has taken its name since the listing.
     fn open(&self, parent: &Dir) -> io::Result<Dir> {
         let opened = parent.open_dir(&self.name)?;
         expect(self.identity, &opened.dir_metadata()?)?;
@@ -122,10 +123,10 @@ impl Subdirectory {
     }
 }
 
-/// A directory on the way from the top to the current one.
+/// A directory on the path from the top to the current one.
 struct Level {
     directory: Subdirectory,
-    /// Its subdirectories that the walk has yet to enter.
+    /// The subdirectories that the walk has yet to enter.
     waiting: Vec<Subdirectory>,
 }
 
@@ -160,7 +161,7 @@ impl Walk {
         Ok(())
     }
 
-    /// Opens the last of `levels` again, which was the parent of `current`.
+    /// Reopens the last of `levels`, which was the parent of `current`.
     fn ascend(&mut self, top: &Dir, current: &Dir, levels: &mut Vec<Level>) -> io::Result<Dir> {
         if let Some(level) = levels.last()
             && let Ok(parent) = current.open_parent_dir(ambient_authority())
@@ -168,8 +169,8 @@ impl Walk {
         {
             return Ok(parent);
         }
-        // A container has moved or removed the directory. The walk returns from the top, as far as
-        // the names still lead.
+        // A container has moved or removed the directory. Descend again from the top, as far as the
+        // names still resolve.
         let mut reached = top.try_clone()?;
         let mut depth = 0;
         for level in levels.iter() {
@@ -233,7 +234,7 @@ impl Walk {
     }
 }
 
-/// A file with holes takes up less than its length.
+/// Counts allocated blocks, because a sparse file takes up less space than its length.
 #[cfg(unix)]
 fn allocated(found: &Metadata) -> Footprint {
     use cap_std::fs::MetadataExt as _;

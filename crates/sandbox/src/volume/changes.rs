@@ -1,7 +1,7 @@
 //! The calls that add or remove a name in a directory. Each is counted by the meter of its mount.
 //!
 //! They fail with `EPERM` in a read-only mount, with [`io::ErrorKind::StorageFull`] at a limit, and
-//! otherwise as the system does.
+//! otherwise with the operating system's error.
 
 use std::fs::File;
 use std::io;
@@ -17,8 +17,7 @@ use coracle_runtime::Footprint;
 use super::mounts::{Location, errno, expect, identity};
 use crate::usage::{BLOCK_BYTES, FileMeter, Meter, cost};
 
-/// How often opening a file begins again because another guest has removed or replaced it at that
-/// moment.
+/// The maximum number of attempts to open a file that another guest keeps removing or replacing.
 pub const OPEN_ATTEMPTS_MAX: usize = 8;
 
 /// Whether opening a file may create it.
@@ -28,7 +27,7 @@ pub enum Creation {
     Never,
     /// `O_CREAT`.
     IfMissing,
-    /// `O_CREAT | O_EXCL`: the name must be free.
+    /// `O_CREAT | O_EXCL`: the file must not exist.
     Always,
 }
 
@@ -39,25 +38,27 @@ pub struct Opening {
     pub creation: Creation,
     /// Whether an existing file loses its contents.
     pub truncates: bool,
-    /// Whether the descriptor may read too.
+    /// Whether the descriptor can also read.
     pub reads: bool,
 }
 
 impl Location {
-    /// Makes a directory.
+    /// Creates a directory.
     pub fn create_dir(&self) -> io::Result<()> {
         self.create(|| self.dir.create_dir(&self.name))
     }
 
-    /// Makes a symbolic link. It refuses an absolute target.
+    /// Creates a symbolic link. An absolute target is rejected.
     pub fn symlink(&self, target: &Path) -> io::Result<()> {
         self.create(|| self.dir.symlink(target, &self.name))
     }
 
-    /// Opens a file for writing, and no symbolic link that has its name.
+    /// Opens a file for writing, without following a symbolic link.
     pub fn open_for_writing(&self, opening: Opening) -> io::Result<File> {
         let mut options = OpenOptions::new();
         options.read(opening.reads).write(true);
+        // `O_CREAT` alone would not reveal whether a new inode must be charged, so try an exclusive
+        // create first and then open the existing file. Retry if the file vanishes in between.
         for _ in 0..OPEN_ATTEMPTS_MAX {
             if opening.creation != Creation::Never {
                 match self.create(|| {
@@ -85,8 +86,11 @@ impl Location {
             return Err(errno(if found.is_dir() { EISDIR } else { ELOOP }));
         }
         let file = self.dir.open_with(&self.name, options)?;
+        // Check that the name was not swapped since the metadata was read.
         expect(identity(&found), &file.metadata()?)?;
         let file = file.into_std();
+        // Truncate through the meter rather than with `O_TRUNC`, so that the freed space is
+        // recorded.
         if truncates && found.is_file() {
             let own = Arc::new(file.try_clone()?);
             FileMeter::new(Some(&meter), &own)?.set_len(&own, 0)?;
@@ -94,7 +98,7 @@ impl Location {
         Ok(file)
     }
 
-    /// Gives this file the further name `to`. It fails with [`io::ErrorKind::CrossesDevices`] if
+    /// Creates a hard link to this file at `to`. Fails with [`io::ErrorKind::CrossesDevices`] if
     /// that is in another volume.
     pub fn hard_link(&self, to: &Self) -> io::Result<()> {
         let meter = self.meter_shared_with(to)?;
@@ -116,8 +120,8 @@ impl Location {
         let moved = identity(&self.metadata()?);
         let replaced = to.metadata().ok();
         if replaced.is_none() {
-            // A full volume allows the move, until new names have grown its directories beyond the
-            // limit.
+            // A full volume still allows renames, until new names have grown its directories beyond
+            // the limit.
             change.reserve(0)?;
         }
         let is_same_directory =
@@ -132,7 +136,7 @@ impl Location {
         };
         let before = cost_of_directories()?;
         self.dir.rename(&self.name, &to.dir, &to.name)?;
-        // Between two names of one file, a rename does nothing.
+        // Renaming one hard link onto another link to the same file does nothing.
         if let Some(replaced) = replaced.filter(|replaced| identity(replaced) != moved) {
             change.record_unlink(&replaced);
         }
@@ -154,7 +158,7 @@ impl Location {
         self.remove(|| self.dir.remove_dir(&self.name))
     }
 
-    /// Runs `work`, which makes an inode under this name.
+    /// Runs `work`, which creates an inode under this name.
     fn create<T>(&self, work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
         let meter = self.meter_for_writing()?;
         let mut change = meter.begin();
@@ -163,7 +167,7 @@ impl Location {
         change.reserve(2 * BLOCK_BYTES)?;
         let before = self.cost_of_directory()?;
         let created = work()?;
-        // Only a writer that is not counted can have removed it again.
+        // The file can be missing only if an unmetered writer has already removed it.
         let inode = self
             .metadata()
             .map(|found| cost(&found))
@@ -184,7 +188,8 @@ impl Location {
         Ok(())
     }
 
-    /// Programs that make a directory unless it exists expect this error on a full disk too.
+    /// Fails if the name exists. This is checked before reserving space, because programs that
+    /// create a directory unless it exists expect `EEXIST` even on a full disk.
     fn check_vacant(&self) -> io::Result<()> {
         if self.metadata().is_ok() {
             Err(io::ErrorKind::AlreadyExists.into())
@@ -205,7 +210,8 @@ impl Location {
         }
     }
 
-    /// As between the mounts of a container on Linux, no inode moves from one count to another.
+    /// Returns the meter that both locations share. As with a container's mounts on Linux, an inode
+    /// cannot move from one metered volume to another.
     fn meter_shared_with(&self, other: &Self) -> io::Result<Meter> {
         let own = self.meter_for_writing()?;
         let others = other.meter_for_writing()?;

@@ -1,9 +1,9 @@
-//! The mounts of a container, and the resolution of a path in them.
+//! A container's mounts, and path resolution within them.
 //!
-//! WASI gives guests only whole folders. This module adds what a kernel's mount table would: a
-//! single file at a mount point, and protected paths of the node that no mount shows. It resolves a
-//! path one name at a time, from open folders. So a guest that swaps links meanwhile cannot lead
-//! the call elsewhere.
+//! WASI gives guests only whole directories. This module adds what a kernel's mount table would
+//! provide: single files at mount points, and protected node paths that no mount exposes. It
+//! resolves a path one component at a time from open directories, so a guest that swaps links
+//! concurrently cannot redirect the call.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
@@ -18,9 +18,9 @@ use coracle_os::names;
 use super::{Folder, Preopen};
 use crate::usage::Meter;
 
-/// The most symbolic links in one path: Linux's bound.
+/// The maximum number of symbolic links in one path, as on Linux.
 const LINKS_MAX: usize = 40;
-/// The most bytes of a path: Linux's bound.
+/// The maximum length of a path in bytes, as on Linux.
 pub const PATH_MAX: usize = 4_096;
 
 /// A file's device and inode.
@@ -29,13 +29,13 @@ pub(crate) type Identity = (u64, u64);
 /// The files that a container sees.
 #[derive(Debug, Default)]
 pub struct Mounts {
-    /// The folders. The working directory comes first.
+    /// The preopened directories, with the working directory first.
     pub preopens: Vec<Preopen>,
-    /// The single files, by the folder and the name of their mount points.
+    /// The single files, keyed by the directory and name of their mount point.
     files: BTreeMap<(Identity, OsString), MountedFile>,
-    /// Where each single file is on this machine, by its path in the container.
+    /// The host path of each single file, keyed by its path in the container.
     host_files: BTreeMap<PathBuf, PathBuf>,
-    /// The absolute paths to hide. Empty: the container mounts no path of the node.
+    /// The absolute paths to hide. Empty if the container mounts no path of the node.
     protected: Vec<PathBuf>,
 }
 
@@ -47,17 +47,17 @@ pub(super) struct MountedFile {
     pub(super) read_only: bool,
 }
 
-/// What a call does with the last name of its path.
+/// What a call does with the last component of its path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
-    /// It follows a symbolic link.
+    /// Follows it if it is a symbolic link.
     Follow,
-    /// It takes the name as it is.
+    /// Uses it as is, even if it is a symbolic link.
     NoFollow,
-    /// It removes, renames, replaces or links the name.
+    /// Removes, renames, replaces or hard-links it.
     Move,
-    /// It needs a folder. Missing folders of the whole path are made, unless the mount is
-    /// read-only.
+    /// Requires it to be a directory. Missing directories along the whole path are created, unless
+    /// the mount is read-only.
     CreateFolders,
 }
 
@@ -72,16 +72,16 @@ impl Access {
     }
 }
 
-/// The end of a path: one name in an open folder. No call on it may follow a symbolic link.
+/// A resolved path: one name in an open directory. Operations on it must not follow symbolic links.
 #[derive(Debug)]
 pub struct Location {
-    /// The open folder.
+    /// The parent directory.
     pub dir: Dir,
-    /// The name in it, which need not exist.
+    /// The name within `dir`, which need not exist.
     pub name: OsString,
-    /// Whether the mount refuses writes.
+    /// Whether the mount is read-only.
     pub read_only: bool,
-    /// Counts the changes of the mount. `None`: they are not counted.
+    /// Counts the mount's changes, or `None` if the mount is not metered.
     pub meter: Option<Meter>,
 }
 
@@ -91,7 +91,8 @@ impl Location {
         self.dir.symlink_metadata(&self.name)
     }
 
-    /// Opens a regular file for reading. Opening a pipe would hold the thread until a writer comes.
+    /// Opens a regular file for reading. Anything else is rejected, because opening a pipe would
+    /// block the thread until there is a writer.
     pub fn open_file(&self) -> io::Result<File> {
         let found = self.metadata()?;
         if !found.is_file() {
@@ -101,14 +102,14 @@ impl Location {
         expect(identity(&found), &file.metadata()?).map(|()| file)
     }
 
-    /// Opens a folder, and no link that took its place.
+    /// Opens a directory, failing if a link has taken its place.
     pub fn open_dir(&self) -> io::Result<Dir> {
         open_dir(&self.dir, &self.name, &self.metadata()?)
     }
 }
 
 impl Mounts {
-    /// Hides these paths of the node as well, under their given and their canonical names.
+    /// Adds node paths to hide, under both their given and their canonical names.
     pub(super) fn protect(&mut self, paths: &[PathBuf]) {
         self.protected.extend(
             paths
@@ -120,7 +121,7 @@ impl Mounts {
         self.protected.dedup();
     }
 
-    /// Shows a file at a mount point.
+    /// Mounts a single file.
     pub(super) fn mount_file(
         &mut self,
         path: PathBuf,
@@ -134,13 +135,14 @@ impl Mounts {
         Ok(())
     }
 
-    /// Whether the container has only whole folders of its pod. wasmtime then resolves its paths
-    /// alone.
+    /// Whether the container has no single-file mounts and no protected paths. If so, wasmtime can
+    /// resolve its paths unaided.
     pub fn is_plain(&self) -> bool {
         self.files.is_empty() && self.protected.is_empty()
     }
 
-    /// The innermost folder that holds a guest's absolute path, and the rest of the path.
+    /// Returns the innermost preopen that contains a guest's absolute path, and the rest of the
+    /// path.
     pub fn innermost<'a>(&'a self, path: &'a Path) -> Option<(&'a Preopen, &'a Path)> {
         let above = self
             .preopens
@@ -168,8 +170,8 @@ impl Mounts {
         )
     }
 
-    /// The place of a container's absolute path on this machine. It fails as [`Self::locate`] does
-    /// at this moment.
+    /// Translates a container's absolute path to a path on the host. Fails if [`Self::locate`]
+    /// currently would.
     pub fn host_path(&self, path: &Path) -> io::Result<PathBuf> {
         self.locate(path, Access::Follow)?;
         let in_folder = || {
@@ -183,8 +185,8 @@ impl Mounts {
             .ok_or_else(|| errno(ENOENT))
     }
 
-    /// Resolves a path below a folder. It fails with `EPERM` where the path leaves the folder, and
-    /// with `EBUSY` for a move of a mount point.
+    /// Resolves a path relative to `dir`. Fails with `EPERM` if the path escapes from `dir`, and
+    /// with `EBUSY` on an attempt to move a mount point.
     pub fn resolve(
         &self,
         mut dir: Dir,
@@ -206,6 +208,7 @@ impl Mounts {
             _ => {}
         }
         let wants_folder = bytes.ends_with(b"/");
+        // As in POSIX, a trailing slash makes a final symbolic link be followed, except for a move.
         let follows = access == Access::Follow || (wants_folder && access != Access::Move);
         let enters = bytes.ends_with(b"/.") || access == Access::CreateFolders;
         let mut left: Vec<OsString> = enters.then(|| ".".into()).into_iter().collect();
@@ -220,6 +223,8 @@ impl Mounts {
                 continue;
             }
             if name == ".." {
+                // `above` holds the directories entered so far, so an empty stack means an escape.
+                // The identity check catches a directory that was moved in the meantime.
                 here = above.pop().ok_or_else(|| errno(EPERM))?;
                 dir = dir.open_parent_dir(ambient_authority())?;
                 expect(here, &dir.dir_metadata()?)?;
@@ -244,7 +249,8 @@ impl Mounts {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
                 Err(_) if is_last => return Ok(location(dir, name)),
                 Err(_) if access == Access::CreateFolders && !read_only => {
-                    // Another container may make the same folder at this moment.
+                    // Another container may be creating the same directory, so the error matters
+                    // only if it is still missing.
                     let made = location(dir.try_clone()?, name.clone()).create_dir();
                     dir.symlink_metadata(&name)
                         .map_err(|missing| made.err().unwrap_or(missing))?
@@ -257,6 +263,8 @@ impl Mounts {
                 if links > LINKS_MAX {
                     return Err(errno(ELOOP));
                 }
+                // Expand the link here, so that each of its components goes through the same
+                // checks.
                 push_names(&mut left, &dir.read_link_contents(&name)?)?;
             } else if !is_last {
                 dir = open_dir(&dir, &name, &found)?;
@@ -270,11 +278,11 @@ impl Mounts {
         Ok(location(dir, ".".into()))
     }
 
-    /// Resolves an absolute path of the node. Only its existing part may have links to absolute
-    /// paths.
+    /// Resolves an absolute path on the node. Only the part that already exists may contain links
+    /// to absolute paths.
     pub(super) fn resolve_host_path(&self, path: &Path, access: Access) -> io::Result<Location> {
-        // A share may show a protected folder without its parents, and its server would get this
-        // user's credentials.
+        // A network share could expose a protected directory without its parents, and its server
+        // would receive this user's credentials.
         if let Some(Component::Prefix(prefix)) = path.components().next()
             && !self.protected.is_empty()
             && !matches!(prefix.kind(), Prefix::Disk(_) | Prefix::VerbatimDisk(_))
@@ -300,16 +308,16 @@ impl Mounts {
     }
 }
 
-/// The protected paths as they are at the moment of a call. The node replaces some of them while it
-/// runs.
+/// A snapshot of the protected paths. It is taken for each call, because the node replaces some of
+/// them while it runs.
 #[derive(Default)]
 struct Hidden {
-    /// Their folders and names: a guest must not make a missing one either.
+    /// Their parent directories and names, so that a guest cannot create a missing one either.
     names: Vec<(Identity, OsString)>,
-    /// The files themselves, which a bind mount or a hard link may show under another name.
+    /// The files themselves, which a bind mount or a hard link could expose under another name.
     files: Vec<Identity>,
-    /// The folders and links above them, for a call that moves a name. After such a move the paths
-    /// would lead elsewhere.
+    /// The directories and links above them, collected only for a move. Moving one of these would
+    /// make the protected paths point elsewhere.
     ancestors: Vec<Identity>,
     applies: bool,
 }
@@ -343,7 +351,8 @@ impl Hidden {
         hidden
     }
 
-    /// Guests run in the node's own process, whose memory and open files `/proc` shows.
+    /// Rejects protected names, and anything in `/proc`. Guests run in the node's own process,
+    /// whose memory and open files `/proc` exposes.
     fn check_name(&self, dir: &Dir, entry: &(Identity, OsString)) -> io::Result<()> {
         let is_named = self
             .names
@@ -356,7 +365,8 @@ impl Hidden {
         }
     }
 
-    /// A device may be the node's disk or its memory.
+    /// Rejects protected files, moves of their ancestors, and devices. A device could be the node's
+    /// disk or memory.
     fn check(&self, found: &Metadata, is_last: bool) -> io::Result<()> {
         if self.files.contains(&identity(found)) || (self.applies && is_device(found)) {
             return Err(protected());
@@ -378,7 +388,7 @@ pub(super) fn errno(code: i32) -> io::Error {
     io::Error::from_raw_os_error(code)
 }
 
-/// Puts the names of a relative path on a stack, the first one on top.
+/// Pushes the components of a relative path onto a stack, with the first on top.
 fn push_names(stack: &mut Vec<OsString>, path: &Path) -> io::Result<()> {
     for part in path.components().rev() {
         match part {
@@ -392,13 +402,13 @@ fn push_names(stack: &mut Vec<OsString>, path: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Opens the folder that was found under a name, and no link that took its place since.
+/// Opens the directory that was found under `name`, failing if a link has since taken its place.
 fn open_dir(dir: &Dir, name: &OsStr, found: &Metadata) -> io::Result<Dir> {
     let opened = dir.open_dir(name)?;
     expect(identity(found), &opened.dir_metadata()?).map(|()| opened)
 }
 
-/// Fails like a missing file if another file took the expected one's place.
+/// Fails with `ENOENT` if the opened file is not the expected one.
 pub(crate) fn expect(expected: Identity, opened: &Metadata) -> io::Result<()> {
     if identity(opened) == expected {
         Ok(())
@@ -415,7 +425,7 @@ pub(crate) fn identity(found: &Metadata) -> Identity {
     (found.dev(), found.ino())
 }
 
-/// The number of an inode's names.
+/// Returns the number of hard links to an inode.
 pub(crate) fn links(found: &Metadata) -> u64 {
     #[cfg(windows)]
     use cap_fs_ext::MetadataExt as _;
@@ -434,7 +444,7 @@ fn metadata_of(path: &Path, follows: bool) -> io::Result<Metadata> {
     .map(Metadata::from_just_metadata)
 }
 
-/// Windows tells the identity only of an open file.
+/// Windows reports a file's identity only while the file is open.
 #[cfg(windows)]
 pub(super) fn metadata_of(path: &Path, follows: bool) -> io::Result<Metadata> {
     Metadata::from_file(&coracle_os::disk::open_for_metadata(path, follows)?)

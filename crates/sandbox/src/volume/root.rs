@@ -10,12 +10,12 @@ use crate::invocation::absolute;
 use crate::open_files::OpenFiles;
 use crate::usage::Meter;
 
-/// The most levels of a folder that is made for a manifest's path. The libraries create folders
-/// recursively.
+/// The maximum depth of a directory created for a path from a manifest. It is limited because the
+/// libraries create directories recursively.
 const LEVELS_MAX: usize = 64;
 
-/// The root of a container that has not run yet, so no guest has put a link into it. The links of
-/// its image stay inside it.
+/// The root of a container that has not run yet, so no guest can have put a link in it. Links from
+/// the image cannot escape from it.
 pub(super) struct Root {
     host: PathBuf,
     read_only: bool,
@@ -23,7 +23,7 @@ pub(super) struct Root {
 }
 
 impl Root {
-    /// Makes the root, with `/tmp` and the mount points, so that a listing shows them.
+    /// Creates the root, including `/tmp` and the mount points so that they appear in listings.
     pub(super) fn create(
         host: PathBuf,
         spec: &ContainerSpec,
@@ -35,7 +35,7 @@ impl Root {
             read_only: spec.security.read_only_root,
             meter,
         };
-        // `/tmp` comes first, because it also makes the root for a mount at `/`.
+        // `/tmp` comes first, because creating it also creates the root for a mount at `/`.
         for path in std::iter::once("/tmp")
             .chain(mounts.iter().map(|mount| mount.guest.as_str()))
             .chain(spec.working_dir.as_deref())
@@ -45,7 +45,7 @@ impl Root {
         Ok(root)
     }
 
-    /// Makes the folder that the guest sees at a path, and returns where it is.
+    /// Creates the directory that the guest sees at a path, and returns its path on the host.
     pub(super) fn folder(&self, guest: &str) -> Result<PathBuf, String> {
         coracle_os::names::check(guest).map_err(|error| format!("make {guest}: {error}"))?;
         let inside = PathBuf::from(format!(".{}", absolute(guest)));
@@ -69,8 +69,8 @@ impl Root {
     }
 }
 
-/// Copies the files of an image into a new root. The guest may write to them, so hard links would
-/// not do.
+/// Copies an image's files into a new root. Hard links would not do, because the guest may write to
+/// the files.
 pub(super) fn copy(image: &Path, root: &Path) -> io::Result<()> {
     let mut folders = vec![PathBuf::new()];
     while let Some(folder) = folders.pop() {
@@ -99,8 +99,8 @@ pub(super) fn copy(image: &Path, root: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Whether a link goes at most `depth` folders up, and then only down. The node follows these links
-/// when it makes mount points.
+/// Returns whether a link goes up at most `depth` directories, and then only down. This matters
+/// because the node follows these links when it creates mount points.
 fn stays_inside(target: &Path, depth: usize) -> bool {
     let parts = target
         .components()
@@ -113,8 +113,8 @@ fn stays_inside(target: &Path, depth: usize) -> bool {
         .all(|(_, part)| matches!(part, Component::Normal(_)))
 }
 
-/// Makes the working directory the first preopen: WASI 0.1 has no working directory, and Go and zig
-/// start in the first folder.
+/// Makes the working directory the first preopen. WASI 0.1 has no working directory, and Go and Zig
+/// programs start in the first preopen.
 pub(super) fn start_in(
     mounts: &mut Mounts,
     working_dir: &str,
@@ -130,7 +130,8 @@ pub(super) fn start_in(
         return Ok(());
     }
     let failed = |error| format!("enter the working directory {working_dir}: {error}");
-    // Other containers may put links into a volume: the folder is made and opened inside of it.
+    // Other containers may put links in a volume, so create and open the directory through the
+    // mounts rather than by host path.
     let found = mounts.locate(path, Access::CreateFolders).map_err(failed)?;
     let host = mounts
         .innermost(path)

@@ -255,8 +255,8 @@ fn files_from_the_cluster_are_read_only_whatever_the_mount_says() {
     assert!(prepared.mounts.preopens[1].read_only);
 }
 
-/// A link in the place of a folder that was mounted by itself was followed by each instance that
-/// was made later.
+/// Regression test: if a directory that was mounted on its own was replaced by a link, every later
+/// instance followed that link.
 #[cfg(unix)]
 #[test]
 fn a_mounted_folder_stays_the_same_whatever_a_guest_puts_in_its_place() {

@@ -1,7 +1,7 @@
 //! Pods that hold their place on a node while their claims are being bound.
 //!
-//! A local volume never moves. Without the place, two replicas that must keep apart could both get
-//! their volumes on one node.
+//! A local volume does not follow its pod. Without a reservation, two replicas that must stay apart
+//! could both get their volumes on the same node.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use crate::decision::Decision;
 use crate::pod_info::PodInfo;
 use crate::volumes::Patches;
 
-/// How long a binding may take before the pod reports that it waits.
+/// How long binding a claim may take before the pod is reported as unschedulable.
 const PATIENCE: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
@@ -23,12 +23,12 @@ pub(super) struct Reservation {
     pub(super) pod: Arc<PodInfo>,
     pub(super) node: Arc<str>,
     until: Instant,
-    /// The claims and volumes that its decision writes.
+    /// The claims and volumes that the pod's decision is writing.
     pub(super) writing: Vec<ObjectKey>,
 }
 
 impl Scheduler {
-    /// The decision on a pod that has its place, but not yet this claim's volume.
+    /// Returns the decision for a pod that has a node, but whose `claim` is not bound yet.
     pub(super) fn reserve(
         &mut self,
         pod: &Arc<PodInfo>,
@@ -37,6 +37,7 @@ impl Scheduler {
         patches: Patches,
         before: Option<Reservation>,
     ) -> Decision {
+        // Only new writes restart the deadline. Otherwise retries would postpone it forever.
         let until = before
             .filter(|_| patches.is_empty())
             .map_or(self.now + PATIENCE, |before| before.until);
@@ -61,7 +62,7 @@ impl Scheduler {
         }
     }
 
-    /// The writes of a pod's reservation are done, or refused.
+    /// Handles the outcome of a reservation's writes.
     pub(super) fn reservation_finished(&mut self, pod: &ObjectKey, ok: bool) {
         let Some(reservation) = self.reserved.get_mut(pod) else {
             return;
@@ -74,14 +75,15 @@ impl Scheduler {
         }
     }
 
-    /// Gives up the place that a pod holds.
+    /// Releases a pod's reservation, if it has one.
     pub(super) fn release(&mut self, pod: &ObjectKey) -> Option<Reservation> {
         let reservation = self.reserved.remove(pod)?;
         self.cluster.remove(pod);
         Some(reservation)
     }
 
-    /// Wakes the waiting pods that a changed claim, a free volume or a class may help.
+    /// Wakes the waiting pods that may benefit from a changed claim, a free volume or a
+    /// StorageClass.
     pub(super) fn storage_changed(&mut self, object: &Object) {
         let key = object.key();
         if key.resource == PERSISTENT_VOLUME_CLAIMS {

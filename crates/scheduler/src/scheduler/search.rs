@@ -1,4 +1,4 @@
-//! The search for a pod's node: among all nodes of a small cluster, and in a rotating sample of a
+//! The search for a pod's node. It covers all nodes of a small cluster, and a rotating sample of a
 //! large one.
 
 use std::sync::Arc;
@@ -19,15 +19,15 @@ use crate::volumes::Volumes;
 /// The scheduler checks all nodes of a cluster up to this size. In a larger one it samples, until
 /// at least this many fit.
 const SAMPLE_MIN: usize = 100;
-/// The sample during a flood, for pods without preferences. So many pods reach every node through
-/// the rotation alone.
+/// The sample size during a flood, for pods without preferences. With that many pods, the rotation
+/// alone reaches every node.
 const SAMPLE_IN_FLOOD: usize = 16;
 
-/// The kinds that replace a deleted pod of theirs and count no failure.
+/// The controllers that replace a deleted pod without counting it as a failure.
 const REPLICATING: [&str; 3] = ["ReplicaSet", "ReplicationController", "StatefulSet"];
 
 impl Scheduler {
-    /// The best node, or why each of them does not do.
+    /// Returns the best node, or the reason why each node is unsuitable.
     pub(super) fn find(
         &mut self,
         view: &View,
@@ -37,7 +37,8 @@ impl Scheduler {
     ) -> Result<Arc<str>, Vec<(Arc<str>, Refusal)>> {
         let around = self.cluster.surroundings(pod);
         let cluster = &self.cluster;
-        // The only node of a cluster gets every pod, and reports more exactly what it lacks.
+        // In a single-node cluster, skip the runtime check: the node itself reports more precisely
+        // what it lacks.
         let runtimes = cluster.runtimes();
         let stored = view.object(&pod.key);
         let stored = stored.filter(|_| !runtimes.is_empty() && cluster.nodes().len() > 1);
@@ -54,6 +55,7 @@ impl Scheduler {
             lack.or_else(|| volumes.refusal(node))
                 .or_else(|| refusal(cluster, pod, &around, node))
         };
+        // Fast path for pods that are pinned to one node, such as those of a DaemonSet.
         if let Some(node) = pod.only_node.as_deref().and_then(|name| cluster.node(name))
             && check(node).is_none()
         {
@@ -79,8 +81,9 @@ impl Scheduler {
                 fit.push(node);
             }
         }
-        // A node deletes a replica that it cannot run. Other pods and claims keep their first node,
-        // and a node with Docker runs both kinds.
+        // If the image's runtime is still unknown, prefer nodes with Docker, which run both kinds.
+        // Replicas without claims do not need this: a node deletes one that it cannot run, whereas
+        // other pods and claims stay on their first node.
         let is_replica = stored.and_then(|stored| stored.metadata().controller());
         let is_replica = pod.claims.is_empty()
             && is_replica.is_some_and(|owner| REPLICATING.contains(&owner.kind.as_str()));
@@ -105,7 +108,7 @@ impl Scheduler {
     }
 }
 
-/// The node of the highest score; of several, any.
+/// Returns the node with the highest score, breaking ties at random.
 fn best(pod: &PodInfo, around: &Surroundings, fit: &[&Node], rng: &mut Rng) -> Option<Arc<str>> {
     if let [only] = fit {
         return Some(Arc::clone(&only.name));
@@ -122,7 +125,7 @@ fn best(pod: &PodInfo, around: &Surroundings, fit: &[&Node], rng: &mut Rng) -> O
     Some(Arc::clone(&chosen.name))
 }
 
-/// How many nodes that fit are enough: all of a small cluster, down to a twentieth of a large one.
+/// Returns how many feasible nodes are enough: all of a small cluster, down to 5% of a large one.
 fn sample(nodes: usize) -> usize {
     if nodes < SAMPLE_MIN {
         return nodes;

@@ -83,7 +83,7 @@ impl Cluster {
         self.write(write);
     }
 
-    /// A node of 4 cores, 8Gi and 10 pods, with changes.
+    /// Adds a node with 4 cores, 8Gi and room for 10 pods, modified by `changes`.
     fn node(&mut self, name: &str, changes: Value) {
         self.uids += 1;
         let mut node = json!({
@@ -94,7 +94,7 @@ impl Cluster {
         self.put(&ObjectKey::new(NODES, "", name), &node);
     }
 
-    /// A pod of one core, with changes to its spec.
+    /// Adds a pod that requests one core, with these changes to its spec.
     fn pod(&mut self, name: &str, spec: Value) {
         self.uids += 1;
         let resources = json!({"requests": {"cpu": "1", "memory": "1Gi"}});
@@ -129,7 +129,7 @@ impl Cluster {
         self.write(Write::Delete { key: pod_key(name) });
     }
 
-    /// Schedules and carries out the decisions, a line each.
+    /// Schedules, carries out the decisions, and returns one line per decision.
     fn schedule(&mut self) -> Vec<String> {
         let view = self.store.view();
         let decisions = self
@@ -249,8 +249,8 @@ fn reporting(role: &str, annotation: &str, value: &str) -> Value {
     })
 }
 
-/// Whether a pod of the image `web` gets the node that it selects, in a cluster of the nodes
-/// `other` and `reporter`.
+/// Returns whether a pod with the image `web` is placed on the node that it selects, in a cluster
+/// with the nodes `other` and `reporter`.
 fn is_placed_on(node: &str, reporter: Value) -> bool {
     let mut c = Cluster::new();
     c.node("other", reporting("control-plane", "example.com/note", ""));
@@ -600,7 +600,7 @@ fn an_unschedulable_pod_is_tried_again_when_there_is_room_with_a_back_off_that_g
     c.schedule();
     c.cpu("waits", "1", json!({}));
     assert_eq!(c.schedule().len(), 1);
-    // Nothing changed: nothing is tried.
+    // Nothing has changed, so nothing is retried.
     c.now = c.now.after(Duration::from_secs(100));
     assert_eq!(c.schedule(), [] as [&str; 0]);
     c.delete("full");

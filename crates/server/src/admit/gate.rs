@@ -11,7 +11,8 @@ use tokio::sync::Semaphore;
 
 use crate::api_server::ApiServer;
 
-/// The most concurrent applications. Unauthenticated clients can send them.
+/// The maximum number of concurrent join requests. It is low because unauthenticated clients can
+/// send them.
 const APPLICATIONS_MAX: usize = 8;
 
 /// Admits new members.
@@ -29,7 +30,7 @@ impl Default for Gate {
 }
 
 impl Gate {
-    /// Lets a machine in, or says why not.
+    /// Admits a machine, or returns the reason for rejecting it.
     pub async fn admit(&self, api: &ApiServer, asked: &[u8]) -> Result<Admission, Status> {
         let busy = || {
             Status::failure(
@@ -41,7 +42,7 @@ impl Gate {
         let _room = self.room.try_acquire().map_err(|_| busy())?;
         let asked: Application = serde_json::from_slice(asked)
             .map_err(|error| Status::bad_request(error.to_string()))?;
-        // An invalid application must not spend a token.
+        // Validate first, so that an invalid request does not use up a token.
         let key = check(&asked)?;
         let admit = Admit {
             credential: asked.credential,
@@ -59,6 +60,7 @@ impl Gate {
             name = record.name,
             "a machine joins the cluster"
         );
+        // A worker never receives the cluster's keys, so its certificate is signed here.
         let grant = if asked.worker {
             let certificates = WorkerCertificates {
                 own: credentials::sign(record.id, &identity.peer_authority, &key)
@@ -83,7 +85,7 @@ impl Gate {
     }
 }
 
-/// The public key of a valid application.
+/// Validates a join request and returns its public key.
 fn check(asked: &Application) -> Result<PublicKey, Status> {
     coracle_peers::presence::check_addresses(&asked.addresses)?;
     if !coracle_api::selector::is_dns_subdomain(&asked.name) {

@@ -11,7 +11,7 @@ use coracle_routes::types::{NewToken, Token, TokenList, TokenRequest};
 
 use crate::api_server::ApiServer;
 
-/// Creates a token of member `maker`.
+/// Creates a token on behalf of the member `maker`.
 pub(crate) async fn create(
     api: &ApiServer,
     maker: MemberId,
@@ -43,13 +43,13 @@ async fn make_room(api: &ApiServer) -> Result<(), Status> {
         return Ok(());
     };
     match send(api, deletion).await {
-        // A concurrent request has chosen the same token.
+        // A concurrent request has already deleted the same token.
         Err(status) if status.code == 404 => Ok(()),
         outcome => outcome,
     }
 }
 
-/// The tokens, without their secrets.
+/// Lists the tokens, without their secrets.
 pub(crate) fn list(api: &ApiServer) -> TokenList {
     let now = api.replica.now().wall;
     let listed = join_token::list(&api.replica.view(), &*api.keyring.identity(), now);
@@ -66,20 +66,20 @@ pub(crate) fn list(api: &ApiServer) -> TokenList {
     }
 }
 
-/// Revokes a token. Members that joined with it stay.
+/// Revokes a token. Members that have already joined with it are not affected.
 pub(crate) async fn revoke(api: &ApiServer, id: &str) -> Result<(), Status> {
     let deletion = join_token::revocation(&api.replica.view(), id)?;
     send(api, deletion).await
 }
 
-/// Deletes expired and revoked tokens. Returns the ids of those that could otherwise still have
+/// Deletes expired and revoked tokens. Returns the IDs of those that could otherwise still have
 /// admitted a machine.
 pub(crate) async fn sweep(api: &ApiServer) -> Vec<String> {
     let now = api.replica.now().wall;
     let stale = join_token::stale(&api.replica.view(), &*api.keyring.identity(), now);
     let mut revoked = Vec::new();
     for token in stale {
-        // A token that stays is refused all the same, and the next sweep tries again.
+        // If the deletion fails, the token is still rejected, and the next sweep tries again.
         let _ = send(api, token.deletion).await;
         if token.was_usable {
             revoked.push(token.id);

@@ -1,5 +1,5 @@
-//! The faults that wait for their requests and events, and the journal of a test's client.
-//! `http/faults.rs` carries the faults out.
+//! Tracks the injected faults that are waiting for a matching request or event, and keeps the
+//! journal of a test client. `http/faults.rs` applies the faults.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -13,20 +13,20 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{Effect, Fault, Subject};
 
-/// The most faults of one client, or of a server.
+/// The maximum number of faults per client or server.
 const FAULTS_MAX: usize = 256;
-/// The most requests and events that the journal of a test's client keeps.
+/// The maximum number of requests and events in a test client's journal.
 const RECORDS_MAX: usize = 100_000;
-/// The bytes of a refusal's message in the journal.
+/// The maximum length of an error message in the journal.
 const MESSAGE_BYTES_MAX: usize = 200;
-/// The most older views that wait for a list. Each keeps replaced objects in memory.
+/// The maximum number of older views waiting for a list. Each one keeps replaced objects in memory.
 const OLDER_VIEWS_MAX: usize = 16;
 /// How long an older view waits for its client's list.
 const OLDER_VIEW_WAIT: Duration = Duration::from_mins(1);
-/// How long the server of an older view takes to catch up after that list.
+/// How long the simulated stale server takes to catch up after the client's list.
 const CATCH_UP: Duration = Duration::from_secs(3);
 
-/// The faults of one test's client, or of all clients of a process.
+/// The faults for one test client, or for all clients of a process.
 #[derive(Debug, Default)]
 pub struct Injector {
     has_journal: bool,
@@ -39,33 +39,33 @@ struct State {
     holds: Vec<Holding>,
     older: VecDeque<Older>,
     journal: VecDeque<Record>,
-    /// The records that have left the journal.
+    /// The number of records that have been evicted from the journal.
     dropped: usize,
-    /// The delays and restarts under way.
+    /// The delays and restarts in progress.
     waits: Vec<CancellationToken>,
     /// When a fault last began or ended.
     disturbed: Option<Instant>,
 }
 
-/// A fault, and what has become of it.
+/// A fault and its counters.
 #[derive(Clone, Debug, Serialize)]
 pub struct Rule {
     pub fault: Fault,
-    /// The requests or events that it has selected.
+    /// How many requests or events have matched the fault.
     pub(crate) selected: u64,
-    /// How often it has happened.
+    /// How many times the fault has triggered.
     pub happened: u64,
 }
 
-/// A watch's fault under way, as the injector sees it.
+/// The injector's handle to a watch fault in progress.
 #[derive(Debug)]
 struct Holding {
     ended: CancellationToken,
     steps: Option<u32>,
 }
 
-/// A fault that lasts. It also ends with this value, so that a client which has left holds nothing
-/// up.
+/// A fault that lasts for some time. Dropping it ends the fault, so a client that has disconnected
+/// does not block anything.
 #[derive(Debug)]
 pub(crate) struct Hold {
     ended: CancellationToken,
@@ -83,7 +83,7 @@ impl Hold {
         }
     }
 
-    /// Waits until its time is over, or the injector ends it.
+    /// Waits until the fault's time is up or the injector ends it.
     pub(crate) async fn ended(&self) {
         let _ = tokio::time::timeout_at(self.until, self.ended.cancelled()).await;
     }
@@ -99,7 +99,7 @@ struct Older {
     is_listed: bool,
 }
 
-/// A line of the journal.
+/// An entry in the journal.
 #[derive(Clone, Debug)]
 pub struct Record {
     pub at: Instant,
@@ -109,7 +109,7 @@ pub struct Record {
 #[derive(Clone, Debug)]
 pub enum Recorded {
     Exchange(Box<Exchange>),
-    /// Something that happened to the client, in words.
+    /// A description of something that happened to the client.
     Note(String),
     /// A step of a scenario begins.
     Step(usize),
@@ -123,19 +123,19 @@ pub struct Exchange {
     pub outcome: Outcome,
     /// The request accepts any `resourceVersion`.
     pub accepts_stale: bool,
-    /// The event's object is deleted, or waits for its finalizers.
+    /// The event's object is deleted, or is waiting for its finalizers.
     pub is_terminating: bool,
 }
 
 /// The result of a request.
 #[derive(Clone, Debug, Default)]
 pub struct Outcome {
-    /// `None` while the client has no answer.
+    /// The status code, or `None` while the client has no response.
     pub code: Option<u16>,
-    /// The message of a refusal.
+    /// The error message, if the request was rejected.
     pub message: String,
     pub has_changed: bool,
-    /// The name that the server has given a new object.
+    /// The name that the server assigned to a new object.
     pub created: Option<String>,
 }
 
@@ -150,7 +150,7 @@ impl Record {
 }
 
 impl Injector {
-    /// An injector that also records its client's requests and events.
+    /// Creates an injector that also records its client's requests and events.
     pub fn with_journal() -> Self {
         Self {
             has_journal: true,
@@ -182,7 +182,7 @@ impl Injector {
         self.state().rules.clone()
     }
 
-    /// Removes all faults, and ends those of watches that are under way.
+    /// Removes all faults, and ends the watch faults in progress.
     pub fn heal(&self) {
         let mut state = self.state();
         state.rules.clear();
@@ -193,14 +193,15 @@ impl Injector {
             .for_each(|holding| holding.ended.cancel());
     }
 
-    /// Counts and records a request or an event. Returns its place in the journal, and the first
-    /// fault that is due.
+    /// Counts and records a request or event. Returns its position in the journal, and the first
+    /// fault that triggers.
     pub(crate) fn arrive(&self, mut exchange: Exchange, can_crash: bool) -> (usize, Option<Fault>) {
         let mut state = self.state();
         let applies = |fault: &Fault| {
             fault.selects(&exchange.subject) && (can_crash || fault.effect != Effect::Crash)
         };
         let mut due = None;
+        // Every matching rule counts the match, even after an earlier rule has triggered.
         for rule in state.rules.iter_mut().filter(|rule| applies(&rule.fault)) {
             rule.selected += 1;
             if due.is_none() && rule.fault.is_due(rule.selected) {
@@ -212,12 +213,13 @@ impl Injector {
             tracing::info!(user = exchange.subject.user, effect = ?fault.effect, "a fault at {}", exchange.subject);
             state.disturbed = Some(Instant::now());
         }
+        // `record` takes the same lock.
         drop(state);
         exchange.fault.clone_from(&due);
         (self.record(Recorded::Exchange(Box::new(exchange))), due)
     }
 
-    /// Adds a line to the journal, and returns its place.
+    /// Appends an entry to the journal, and returns its position.
     pub fn record(&self, what: Recorded) -> usize {
         let mut state = self.state();
         let place = state.dropped + state.journal.len();
@@ -234,7 +236,7 @@ impl Injector {
         place
     }
 
-    /// Records the outcome of the request at a place.
+    /// Records the outcome of the request at journal position `place`.
     pub(crate) fn answered(&self, place: usize, mut outcome: Outcome) {
         let mut state = self.state();
         let record = place
@@ -252,7 +254,7 @@ impl Injector {
         }
     }
 
-    /// The records from a place on, and the place after them.
+    /// Returns the records starting at position `from`, and the position after them.
     pub fn journal(&self, from: usize) -> (Vec<Record>, usize) {
         let state = self.state();
         let first = from.saturating_sub(state.dropped).min(state.journal.len());
@@ -262,7 +264,7 @@ impl Injector {
         )
     }
 
-    /// The place of the next record.
+    /// Returns the position of the next record.
     pub fn end(&self) -> usize {
         self.journal(usize::MAX).1
     }
@@ -273,7 +275,7 @@ impl Injector {
         self.record(Recorded::Note(text));
     }
 
-    /// Waits for a time in which the client does not count as quiet.
+    /// Waits for `duration`, during which the client does not count as quiet.
     pub async fn wait(&self, duration: Duration) {
         let hold = Hold::new(duration);
         {
@@ -284,7 +286,7 @@ impl Injector {
         hold.ended().await;
     }
 
-    /// When a fault last kept the client from being quiet.
+    /// Returns when a fault last kept the client from being quiet.
     pub fn disturbed(&self) -> Option<Instant> {
         let state = self.state();
         if state.waits.iter().all(CancellationToken::is_cancelled) {
@@ -294,7 +296,7 @@ impl Injector {
         }
     }
 
-    /// Begins the fault of a watch.
+    /// Starts a watch fault.
     pub(crate) fn hold(&self, fault: &Fault) -> Hold {
         let hold = Hold::new(fault.duration());
         let mut state = self.state();
@@ -306,7 +308,7 @@ impl Injector {
         hold
     }
 
-    /// Whether the fault of a watch is under way.
+    /// Returns whether a watch fault is in progress.
     pub fn is_holding(&self) -> bool {
         self.state()
             .holds
@@ -314,8 +316,8 @@ impl Injector {
             .any(|holding| !holding.ended.is_cancelled())
     }
 
-    /// A step of a scenario is over. Ends the faults of watches that last no further step, or all.
-    /// Returns whether any ended.
+    /// Finishes a step of a scenario. Ends the watch faults that have no steps left, or all of them
+    /// if `ends_all` is set. Returns whether any ended.
     pub fn end_step(&self, ends_all: bool) -> bool {
         let mut has_ended = false;
         for holding in self
@@ -333,7 +335,7 @@ impl Injector {
         has_ended
     }
 
-    /// Keeps a view for the next list of a watch's client.
+    /// Saves a view to serve to the watching client on its next list.
     pub(crate) fn fall_behind(&self, watch: &Subject, view: View) {
         let user = watch.user.clone();
         let resource = watch.resource.clone();
@@ -358,7 +360,7 @@ impl Injector {
             .and_then(look)
     }
 
-    /// The older view for a list that accepts any `resourceVersion`.
+    /// Returns the older view for a list that accepts any `resourceVersion`.
     pub(crate) fn older_view(&self, list: &Subject) -> Option<View> {
         self.older(list, |older| {
             if !std::mem::replace(&mut older.is_listed, true) {
@@ -368,8 +370,8 @@ impl Injector {
         })
     }
 
-    /// For a watch that follows such a list: the revision of its server, and when that server
-    /// catches up.
+    /// For a watch that follows a list of an older view, returns the stale server's revision and
+    /// when that server catches up.
     pub(crate) fn behind(&self, watch: &Subject) -> Option<(Revision, Instant)> {
         self.older(watch, |older| {
             older

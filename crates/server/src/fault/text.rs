@@ -1,9 +1,9 @@
-//! How the report of a search words each [`Effect`]. These matches are in the crate of the enum so
-//! that they stay exhaustive.
+//! The wording for each [`Effect`] in a search report. These functions live in the enum's own crate
+//! so that their matches stay exhaustive.
 
 use super::{Effect, Fault, Subject, without_group};
 
-/// What happens to the controller when `fault` hits `subject`, as a clause.
+/// Describes, as a clause, what happens to the controller when `fault` hits `subject`.
 pub fn describe(fault: &Fault, subject: &Subject) -> String {
     let watch = format!("its watch of {}", without_group(&subject.resource));
     let until = match fault.steps {
@@ -27,7 +27,7 @@ pub fn describe(fault: &Fault, subject: &Subject) -> String {
     }
 }
 
-/// Where to look for the bug that this effect has exposed.
+/// Suggests where to look for the bug that an effect has exposed.
 pub fn hint(effect: Effect) -> &'static str {
     match effect {
         Effect::Crash => {

@@ -1,5 +1,5 @@
-//! The handlers of the routes for administrators: metrics, images, members, credentials and
-//! backups. `routes.rs` has authorized each request.
+//! Handlers for the administrative routes: metrics, images, members, credentials and backups.
+//! `routes.rs` has already authorized each request.
 
 use std::sync::Arc;
 
@@ -35,12 +35,12 @@ use super::upload;
 use crate::admit;
 use crate::http::HttpServer;
 
-/// Users of this group may do everything. Routes that grant equal power require this group,
+/// Users in this group may do everything. Routes that grant equivalent power require this group,
 /// regardless of roles.
 pub const MASTERS: &str = "system:masters";
-/// How long the name of an image or a user may be.
+/// The maximum length of an image or user name.
 const NAME_MAX: usize = 512;
-/// For how many days a user's certificate is signed.
+/// The default and maximum lifetime of a user certificate, in days.
 const DAYS_DEFAULT: u64 = 365;
 const DAYS_MAX: u64 = 3650;
 /// How long a scrape waits for the control plane. The other metrics matter most when it is stuck.
@@ -74,7 +74,8 @@ pub(super) async fn inspect_image(
     let name = name(image)?;
     let server = Arc::clone(server);
     let copies = server.api.copies();
-    // Only a node with the program can describe it. A container image has no details.
+    // Only a node that has the WebAssembly binary can describe it, so fetch it first. A container
+    // image has no details.
     let canonical = coracle_runtime::canonical_image_name(&name).unwrap_or_default();
     if copies
         .list()
@@ -110,7 +111,8 @@ pub(super) async fn import_image(
 
 pub(super) async fn remove_image(server: &HttpServer, image: NameParameters) -> Result<(), Status> {
     let name = name(image)?;
-    // Only other nodes may have a listed image, and each node removes a container image by itself.
+    // A listed image may exist only on other nodes, and each node removes container images by
+    // itself, so a local failure is not an error.
     let locally = |was_listed| {
         server
             .images
@@ -135,7 +137,7 @@ pub(super) async fn join(server: &HttpServer, application: &[u8]) -> Result<Byte
     Ok(json!(admission).to_string().into())
 }
 
-/// The list of members, with the status of those that answer.
+/// Lists the members, with the status of those that respond.
 pub(super) async fn members(server: &HttpServer) -> MemberList {
     let view = server.replica.view();
     let cluster = ClusterRecord::of(&view);
@@ -209,7 +211,8 @@ async fn change_member(
     Ok(earlier)
 }
 
-/// Stops this process once another member leads, so that the client gets its answer first.
+/// Stops this process after transferring leadership. This runs in the background so that the client
+/// gets its response first.
 pub(super) fn stop_soon(server: &Arc<HttpServer>) {
     let server = Arc::clone(server);
     coracle_network::task::spawn(async move {
@@ -218,8 +221,8 @@ pub(super) fn stop_soon(server: &Arc<HttpServer>) {
     });
 }
 
-/// Stops a member. The embedding program stops a local one, and a remote one gets a shutdown
-/// request.
+/// Stops a member. The embedding program stops a local member, while a remote one is sent a
+/// shutdown request.
 pub(super) async fn stop_member(
     server: &Arc<HttpServer>,
     named: MemberParameters,
@@ -227,7 +230,7 @@ pub(super) async fn stop_member(
 ) -> Result<Response<Body>, Status> {
     let member = named_member(&server.replica.view(), named)?;
     let Some(network) = server.api.peers.network() else {
-        // Without a running member, no request could start one or end the process.
+        // With no member running, nothing could serve a request to restart one or stop the process.
         let runs_beside =
             |other: &MemberRecord| other.id != member.id && !server.api.peers.is_away(other.id);
         if !MemberRecord::all(&server.replica.view())
@@ -283,7 +286,7 @@ pub(super) async fn remove_member(
     client: Option<&Credential>,
 ) -> Result<Removal, Status> {
     let own = client.and_then(|credential| server.api.keyring.trust().member_of(credential));
-    // Only this view is sure to have the member's pods.
+    // Take the view before the removal, while it is certain to still contain the member's pods.
     let before = server.replica.view();
     let member = change_member(server, named, Wants::Removed).await?;
     let mut secrets = Vec::new();
@@ -315,7 +318,7 @@ fn named_id(named: MemberParameters) -> Result<MemberId, Status> {
     named.id.map(MemberId).ok_or_else(no_such_member)
 }
 
-/// Asks that the member of the query leads.
+/// Requests that leadership be transferred to the member named in the query.
 pub(super) async fn transfer_lead(
     server: &HttpServer,
     named: MemberParameters,
@@ -331,7 +334,8 @@ pub(super) async fn transfer_lead(
         .ok_or_else(|| Status::internal("the member is stopping"))
 }
 
-/// Refuses a client that is not in `system:masters`; `because` names the power that it would gain.
+/// Rejects a client that is not in `system:masters`. `because` describes the power that the client
+/// would gain.
 pub(super) fn check_is_master(client: &UserInfo, because: &str) -> Result<(), Status> {
     if client.is_master() {
         return Ok(());
@@ -350,6 +354,8 @@ pub fn sign_user(
     asked: &UserRequest,
 ) -> Result<UserCertificate, Status> {
     let group = asked.group.as_deref();
+    // Otherwise anyone allowed to use this route could make themselves a member of
+    // `system:masters`.
     if group.is_some_and(|group| group.starts_with("system:")) {
         check_is_master(
             client,
@@ -406,8 +412,8 @@ pub(super) async fn revoke_user(
     Ok(())
 }
 
-/// Replaces the cluster's keys. The answer has this member's new token, because the client's own
-/// credential ends.
+/// Rotates the cluster's keys. The response contains this member's new token, because the rotation
+/// invalidates the client's own credential.
 pub(super) async fn replace_keys(
     server: &HttpServer,
     client: &UserInfo,
@@ -420,7 +426,8 @@ pub(super) async fn replace_keys(
     let generate = Identity::next_keys;
     server.api.update(ReplaceKeys { generate }).await?;
     tracing::warn!(user = client.name, "the cluster's keys are replaced");
-    // The keys are replaced in any case, and the member's own task repeats a failed attempt.
+    // The keys are already replaced, so ignore a failure here. The member's background task
+    // retries.
     let _ = server.api.token_publisher(server.origin.id).publish().await;
     admit::sweep(&server.api).await;
     let identity = server.api.keyring.identity();

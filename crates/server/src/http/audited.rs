@@ -12,21 +12,21 @@ use super::{Outside, body, header, method, query};
 use crate::audit::AuditLog;
 use crate::http::HttpServer;
 
-/// The record of a request; none where nothing is to be recorded.
+/// A request's audit record, or `None` if the request is not audited.
 pub(super) struct Audited(Option<Recording>);
 
 struct Recording {
     log: Arc<AuditLog>,
     server: Arc<HttpServer>,
     record: Record,
-    /// How the answer begins, where that is known before it is made.
+    /// The response to record, if it is known before the HTTP response is built.
     answered: Option<Answered>,
-    /// The answer goes on after its head.
+    /// Whether the response keeps streaming after its head.
     is_stream: bool,
 }
 
 impl Audited {
-    /// A request is here, from this user.
+    /// Records that a request from `user` has been received.
     pub(super) async fn begin(
         server: &Arc<HttpServer>,
         parts: &Parts,
@@ -73,21 +73,21 @@ impl Audited {
         }))
     }
 
-    /// The whole request is here.
+    /// Records the full request, once its body has been read.
     pub(super) fn arrived(&mut self, request: &Request) {
         if let Some(Recording { server, record, .. }) = &mut self.0 {
             record.arrived(&server.api.options, &server.replica.view(), request);
         }
     }
 
-    /// Whether the answer's object is wanted.
+    /// Returns whether the audit policy wants the response object.
     pub(super) fn keeps_answers(&self) -> bool {
         self.0
             .as_ref()
             .is_some_and(|recording| recording.record.keeps_answers())
     }
 
-    /// Notes a complete response.
+    /// Records a complete response.
     pub(super) fn answered(&mut self, response: &coracle_api::Response) {
         let Some(recording) = &mut self.0 else { return };
         recording.record.annotate(&response.annotations);
@@ -103,7 +103,7 @@ impl Audited {
             Some(answered.unwrap_or_else(|| Answered::Code(response.status, object())));
     }
 
-    /// Notes a streamed response.
+    /// Marks the response as a stream.
     pub(super) fn streams(&mut self) {
         if let Some(recording) = &mut self.0 {
             recording.is_stream = true;
@@ -142,7 +142,7 @@ impl Audited {
     }
 }
 
-/// Writes the end of a stream when it is dropped.
+/// A guard that records the end of a stream when it is dropped.
 struct Ending(Recording);
 
 impl Drop for Ending {
@@ -170,7 +170,7 @@ pub(super) async fn sent_away(
             message,
         )));
     }
-    // Without a body: the answer is the status.
+    // The empty response is a placeholder. The caller sends `status` instead.
     let _ = audited.ended(Ok(Response::new(Body::empty()))).await;
     status
 }

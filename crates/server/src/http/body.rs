@@ -1,5 +1,5 @@
-//! How a whole answer goes out: in pieces that fill records, and compressed where the client asks
-//! for that and it is large.
+//! Sends complete responses, in chunks that fill TLS records. Large responses are compressed if the
+//! client accepts it.
 
 use std::convert::Infallible;
 use std::io::Write as _;
@@ -14,18 +14,18 @@ use http::header::{ACCEPT_ENCODING, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_LEN
 use http::request::Parts;
 use http::{HeaderValue, Method, Response, StatusCode, Version};
 
-/// From this size on an answer to a GET is compressed if the client accepts gzip (Kubernetes'
-/// `defaultGzipThresholdBytes`).
+/// The minimum size at which a response to a GET is compressed, if the client accepts gzip. This is
+/// Kubernetes' `defaultGzipThresholdBytes`.
 const GZIP_BYTES: usize = 128 << 10;
 /// Kubernetes' `defaultGzipContentEncodingLevel`.
 const GZIP_LEVEL: u32 = 1;
-/// The most bytes to compress at once: about a millisecond's work.
+/// The maximum number of bytes to compress at once, which takes about a millisecond.
 const GZIP_PIECE_BYTES: usize = 256 << 10;
 /// An HTTP/2 frame has 16,384 bytes by default, plus a header of nine. With this size, a frame fits
 /// exactly one TLS record.
 const FRAME_BYTES: usize = 16_384 - 9;
 
-/// A response without content negotiation.
+/// Converts a response without content negotiation.
 pub fn plain(response: coracle_api::Response) -> Response<Body> {
     let length = length(&response);
     let coracle_api::Response {
@@ -41,7 +41,7 @@ pub fn plain(response: coracle_api::Response) -> Response<Body> {
     with_head(status, &headers, Some(length), body)
 }
 
-/// An answer in the form that the client's head asks for.
+/// Converts a response to the encoding that the request's headers ask for.
 pub(crate) fn respond(response: coracle_api::Response, parts: &Parts) -> Response<Body> {
     let length = length(&response);
     let coracle_api::Response {
@@ -69,7 +69,7 @@ pub(crate) fn respond(response: coracle_api::Response, parts: &Parts) -> Respons
     })
 }
 
-/// The same body, which drops `held` when it ends.
+/// Wraps a body so that `held` stays alive until the body ends.
 pub(crate) fn holding<T: Send + 'static>(body: Body, held: Option<T>) -> Body {
     let Some(held) = held else { return body };
     Body::from_stream(stream::unfold(
@@ -81,7 +81,7 @@ pub(crate) fn holding<T: Send + 'static>(body: Body, held: Option<T>) -> Body {
     ))
 }
 
-/// A large list, whose pieces are written when the connection takes them.
+/// Streams a large list, encoding each chunk only when the connection is ready for it.
 pub(crate) fn list(listing: Listing, parts: &Parts) -> Response<Body> {
     let coracle_api::Response {
         status, headers, ..
@@ -116,7 +116,7 @@ fn streamed(pieces: impl Iterator<Item = Bytes> + Send + 'static) -> Body {
     Body::from_stream(stream::iter(pieces.map(Ok::<_, Infallible>)))
 }
 
-/// The same bytes in pieces that are no larger; none is empty.
+/// Splits the bytes into nonempty chunks of at most `most` bytes.
 fn cut(mut pieces: impl Iterator<Item = Bytes>, most: usize) -> impl Iterator<Item = Bytes> {
     let mut rest = Bytes::new();
     std::iter::from_fn(move || {
@@ -127,7 +127,7 @@ fn cut(mut pieces: impl Iterator<Item = Bytes>, most: usize) -> impl Iterator<It
     })
 }
 
-/// The answer as a stream that is compressed as it is sent, a piece at a time.
+/// Builds a response that is compressed chunk by chunk as it is sent.
 fn compressed(
     status: u16,
     headers: &[(&'static str, String)],
@@ -176,6 +176,7 @@ fn with_head(
             fields.append(*name, value);
         }
     }
+    // This is kube-apiserver's default.
     if !fields.contains_key(CACHE_CONTROL) {
         fields.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache, private"));
     }

@@ -1,8 +1,8 @@
 //! Counts a member's connections, and keeps a reserve for administrators and other members.
 //!
-//! The server learns a client's name only after it has accepted the connection. So a connection
-//! beyond the limits enters the reserve. It stays there once it proves to be an administrator's or
-//! a member's. Until then a newer connection may take its place.
+//! The server learns who a client is only after accepting its connection. So a connection that
+//! exceeds the limits goes into the reserve, and keeps its slot once it proves to belong to an
+//! administrator or a member. Until then, a newer connection may displace it.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
@@ -13,7 +13,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::limits::Limits;
 
-/// The connections beyond the limits. Six other members and a few kubectl commands need far fewer.
+/// The size of the reserve. Six other members and a few kubectl commands need far fewer
+/// connections.
 const RESERVE_MAX: usize = 64;
 
 /// The open connections of one listener.
@@ -28,7 +29,7 @@ pub(super) struct Connections {
 struct Open {
     total: usize,
     by_address: BTreeMap<IpAddr, usize>,
-    /// The oldest comes first.
+    /// The connections in the reserve, oldest first.
     reserve: VecDeque<Arc<Reserved>>,
 }
 
@@ -39,21 +40,21 @@ pub(super) struct Reserved {
     displaced: CancellationToken,
 }
 
-/// One counted connection, until it is dropped.
+/// A guard that counts one connection until it is dropped.
 pub(super) struct Counted {
     connections: Arc<Connections>,
     address: IpAddr,
-    /// `None` within the limits.
+    /// `None` if the connection is within the limits.
     pub(super) reserved: Option<Arc<Reserved>>,
 }
 
 impl Connections {
-    /// `descriptors` is the process's limit. Clients get a quarter of it, because the reserve, the
-    /// log and guests need descriptors too.
+    /// `descriptors` is the process's file descriptor limit. Clients get a quarter of it, because
+    /// the reserve, the log and guests need descriptors too.
     pub(super) fn new(limits: &Limits, descriptors: Option<u64>) -> Arc<Self> {
         let total_max =
             (limits.connections as u64).min(descriptors.unwrap_or(u64::MAX) / 4) as usize;
-        // The limit of one address shrinks in proportion, so that it stays below the total.
+        // Scale the per-address limit proportionally, so that it stays below the total.
         let share = limits.connections_per_address.saturating_mul(total_max) / limits.connections;
         let per_address_max = share.max(1);
         Arc::new(Self {
@@ -63,7 +64,8 @@ impl Connections {
         })
     }
 
-    /// Counts a new connection. `None`: administrators and members fill the reserve.
+    /// Counts a new connection. Returns `None` if the reserve is full of administrators and
+    /// members.
     pub(super) fn enter(self: &Arc<Self>, address: IpAddr) -> Option<Counted> {
         let mut open = self.lock();
         let mut reserved = None;
@@ -101,14 +103,14 @@ impl Connections {
 }
 
 impl Reserved {
-    /// Protects the connection against newer ones.
+    /// Prevents newer connections from displacing this one.
     pub(super) fn keep(&self) {
         self.is_kept.store(true, Ordering::Relaxed);
     }
 }
 
 impl Counted {
-    /// Ends when a newer connection has taken this one's place in the reserve.
+    /// Completes when a newer connection has displaced this one from the reserve.
     pub(super) async fn displaced(&self) {
         match &self.reserved {
             Some(reserved) => reserved.displaced.cancelled().await,

@@ -1,8 +1,8 @@
-//! The dashboard's side of the server: its files, its sign-in, and the callers of Services. The
-//! page gets everything else from the API.
+//! The server side of the dashboard: its files, its sign-in, and the callers of Services. The page
+//! gets everything else from the API.
 //!
-//! A session is a bearer token, never a cookie. Browsers send cookies unasked and to every port of
-//! a host, node ports included.
+//! A session is a bearer token, never a cookie. Browsers send cookies automatically and to every
+//! port of a host, including node ports.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -29,7 +29,7 @@ pub mod sessions;
 pub use sessions::Sessions;
 use sessions::{LINK_LIFE, Session, TOKEN_PREFIX};
 
-/// The life of a session in seconds: by default a working day.
+/// The default and maximum session lifetime, in seconds. The default is one working day.
 const SECONDS_DEFAULT: u64 = 8 * 3600;
 const SECONDS_MAX: u64 = 24 * 3600;
 
@@ -43,7 +43,8 @@ fn check_is_built() -> Result<(), Status> {
     ))
 }
 
-/// The user of the session that an `Authorization` header names; `None` for any other credential.
+/// Authenticates the session token in an `Authorization` header. Returns `None` for any other
+/// credential.
 pub(super) fn authenticate(
     server: &HttpServer,
     parts: &mut Parts,
@@ -55,6 +56,8 @@ pub(super) fn authenticate(
     Some(check_origin(parts).and_then(|()| {
         let now = server.replica.now().wall;
         let session = server.access.sessions.find(token, now)?;
+        // A session is only as valid as the credential that created it, so recheck that on every
+        // request.
         if let Some(credential) = &session.credential {
             let valid =
                 server
@@ -78,14 +81,14 @@ pub(super) fn authenticate(
     }))
 }
 
-/// Refuses a request that a page of another origin has caused. Browsers set both headers, and
-/// scripts cannot change them.
+/// Rejects a request made by a page from another origin. Browsers set both headers, and scripts
+/// cannot change them.
 fn check_origin(parts: &Parts) -> Result<(), Status> {
     let is_own = match parts.headers.get(ORIGIN) {
         Some(origin) => {
             requested_host(parts).is_some_and(|host| *origin == format!("https://{host}"))
         }
-        // Browsers leave the header out of plain reads only.
+        // Browsers omit the header only on plain GET requests.
         None => parts.method == Method::GET && !parts.headers.contains_key(UPGRADE),
     };
     if is_own
@@ -101,7 +104,7 @@ fn check_origin(parts: &Parts) -> Result<(), Status> {
     ))
 }
 
-/// The end of a request's session, if it has one.
+/// Returns a future that completes when the request's session ends, if it has one.
 pub(super) fn end_of_session(
     server: &HttpServer,
     parts: &Parts,
@@ -124,11 +127,10 @@ pub(super) fn check_tunnel(parts: &Parts, tunnel: &TunnelSpec) -> Result<(), Sta
     Ok(())
 }
 
-/// Gives a pod's content an origin of its own, so that its scripts cannot read the dashboard's
-/// storage.
+/// Gives a pod's content its own origin, so that its scripts cannot read the dashboard's storage.
 ///
-/// A navigation carries no bearer token. A request with one comes through `kubectl proxy`, which is
-/// another origin already.
+/// A browser navigation carries no bearer token. A request that has one comes through
+/// `kubectl proxy`, which is already a different origin.
 pub(super) fn sandbox(parts: &Parts, response: &mut Response<Body>) {
     if bearer(parts).is_none() {
         let policy = "sandbox allow-scripts allow-forms allow-popups allow-modals allow-downloads";
@@ -158,8 +160,8 @@ pub(super) fn refuse_impersonation(request: &Request) -> Result<(), Status> {
     Ok(())
 }
 
-/// Every other user may use the dashboard without a role, because a session has only its user's
-/// rights.
+/// Rejects anonymous clients. Any other user may use the dashboard without a role, because a
+/// session has only its user's permissions.
 pub(super) fn refuse_anonymous(user: &UserInfo) -> Result<(), Status> {
     if *user == UserInfo::anonymous() {
         return Err(forbidden("an anonymous client cannot use the dashboard"));
@@ -167,7 +169,7 @@ pub(super) fn refuse_anonymous(user: &UserInfo) -> Result<(), Status> {
     Ok(())
 }
 
-/// Exchanges the code of a link for a session.
+/// Exchanges a sign-in link's code for a session.
 pub(super) fn sign_in(
     server: &HttpServer,
     parts: &Parts,
@@ -196,8 +198,8 @@ pub(super) fn sign_out(parts: &Parts) -> Result<(), Status> {
     Ok(())
 }
 
-/// A one-time link at each address of this member. The code is in the fragment, which reaches no
-/// log and no referrer.
+/// Creates a one-time sign-in link for each of this member's addresses. The code is in the URL
+/// fragment, so it never appears in a log or a referrer.
 pub(super) fn link(
     server: &HttpServer,
     parts: &Parts,
@@ -205,7 +207,7 @@ pub(super) fn link(
     request: LinkRequest,
 ) -> Result<Links, Status> {
     check_is_built()?;
-    // A browser may present a client certificate unasked, for any page.
+    // A browser may present a client certificate automatically, on behalf of any page.
     if parts.extensions.get::<Session>().is_some() || parts.headers.contains_key(ORIGIN) {
         return Err(forbidden(
             "a browser cannot make a link; run `coracle dashboard`",
@@ -219,6 +221,7 @@ pub(super) fn link(
     }
     let now = server.replica.now().wall;
     let expires = now + Duration::from_secs(seconds);
+    // A session must not outlive the certificate that created it.
     let session = match parts.extensions.get::<Certified>() {
         Some(certified) => Session::new(user.clone(), None, expires.min(certified.expires)),
         None => Session::new(user.clone(), bearer(parts).map(str::to_owned), expires),
@@ -251,8 +254,8 @@ pub(super) fn link(
     })
 }
 
-/// The connections to Services on all members. The user must be able to list the Service and the
-/// caller's pods.
+/// Counts the connections to Services across all members. The result includes only those whose
+/// Service and calling pods the user may list.
 pub(super) async fn calls(server: &HttpServer, user: &UserInfo) -> ConnectionList {
     let (reports, is_complete) = server.api.traffic().await;
     let mut sums = BTreeMap::new();

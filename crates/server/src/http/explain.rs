@@ -1,7 +1,7 @@
-//! `/coracle/v1/why` and `/coracle/v1/status`, for every authenticated user.
+//! `/coracle/v1/why` and `/coracle/v1/status`, which are open to every authenticated user.
 //!
-//! The answers hold only facts that the caller could read with other requests: the authorizer
-//! decides about each object, list and log.
+//! The responses contain only facts that the caller could read with other requests, because the
+//! authorizer is consulted for each object, list and log.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,12 +23,13 @@ use tower::ServiceExt as _;
 use super::{Trusted, router};
 use crate::http::HttpServer;
 
-/// How long the leader or a node may take. An explanation is needed most when they do not answer.
+/// How long to wait for the leader or a node. It is short because an explanation is needed most
+/// when they do not respond.
 const WAIT: Duration = Duration::from_secs(2);
-/// How many lines at the end of a log are read. The cause of a crash comes before its stack, and Go
-/// prints 200 lines of that.
+/// How many lines to read from the end of a log. The cause of a crash comes before its stack trace,
+/// which can take 200 lines in Go.
 const LOG_LINES: usize = 500;
-/// As much as a node keeps of a log. A lower limit would cut the end off.
+/// Matches how much of a log a node keeps. A lower limit would cut off the end.
 const LOG_BYTES_MAX: usize = 1 << 20;
 
 pub(super) async fn why(
@@ -77,14 +78,15 @@ impl<'a> Caller<'a> {
         }
     }
 
-    /// The note for an answer from an old view.
+    /// Returns a note for the response if it is based on a stale view.
     fn staleness(&self) -> Option<String> {
         (!self.is_current).then(|| {
             "the newest state: no leader answers, so this is the last known one".to_owned()
         })
     }
 
-    /// Whether the caller may get a path. The headers carry an impersonation.
+    /// Checks whether the caller may GET a path. The caller's headers are included so that
+    /// impersonation applies.
     fn check(&self, path: &str) -> Result<(), Status> {
         let request = Request::new(Method::Get, path, self.request.user.clone());
         check_request(
@@ -113,9 +115,9 @@ impl<'a> Caller<'a> {
         ))
     }
 
-    /// Asks each member, because a connection to a machine that has just died still looks open.
+    /// Probes each member, because a connection to a machine that has just died still looks open.
     async fn members(&self) -> Option<Members> {
-        // The permission for this route covers the facts about members and machines.
+        // Permission to list members also covers the facts about members and machines.
         self.check(&ListMembers::ROUTE.full_path()).ok()?;
         Some(self.server.probe_members().await)
     }
@@ -133,7 +135,7 @@ impl<'a> Caller<'a> {
         overview
     }
 
-    /// Adds a crash's last line to its cause, if the caller may read the log.
+    /// Adds the last log line of a crash to its cause, if the caller may read the log.
     async fn quote(&self, members: Option<&Members>, pod: &mut coracle_why::Unwell) {
         let (Some(namespace), Some(log)) = (pod.namespace.clone(), pod.wanted.clone()) else {
             return;
@@ -148,7 +150,8 @@ impl<'a> Caller<'a> {
         }
     }
 
-    /// Without a kind, the first of [`KINDS`] that has an object of this name for the caller.
+    /// Resolves the object to explain. If no kind is given, this picks the first of [`KINDS`] with
+    /// an object of that name that the caller may read.
     fn subject(&self, object: &ExplainParameters) -> Result<ObjectKey, Status> {
         if !object.kind.is_empty() {
             return self.subject_of(&object.kind, object);
@@ -193,6 +196,7 @@ impl<'a> Caller<'a> {
                 coracle_why::explain(sight, &key)
             })
         };
+        // The first pass finds out which logs are needed, and the second one explains with them.
         let draft = explain(&[])?;
         if draft.wanted.is_empty() {
             return Ok(draft);
@@ -216,8 +220,8 @@ impl<'a> Caller<'a> {
         Ok(explanation)
     }
 
-    /// Reads a log by a request of the caller's own, which the member authorizes, audits and passes
-    /// on to the pod's machine.
+    /// Reads a log by sending a request as the caller, so that the member authorizes it, audits it
+    /// and forwards it to the pod's machine.
     async fn lines(&self, namespace: &str, log: &Log) -> Result<Vec<String>, &'static str> {
         let Log {
             pod,
@@ -251,7 +255,7 @@ impl<'a> Caller<'a> {
                     .map(str::to_owned)
                     .collect())
             }
-            // The node keeps no log of this instance.
+            // The node has no log for this container instance.
             400 => Ok(Vec::new()),
             403 => Err("forbidden"),
             _ => Err(NO_ANSWER),
@@ -261,8 +265,8 @@ impl<'a> Caller<'a> {
 
 const NO_ANSWER: &str = "the node does not answer";
 
-/// The path of an object or a list. `None`: a name would lead the authorizer to another path than
-/// the key's.
+/// Returns the API path of an object or list. Returns `None` if a name is not a valid path segment,
+/// since the authorizer would then check a different path.
 fn path_of(key: &ObjectKey) -> Option<String> {
     if [&key.namespace, &key.name]
         .iter()

@@ -1,11 +1,12 @@
-//! Fair queuing: under overload clients take turns, and a flooding client delays only itself.
+//! Fair queuing. Under overload, clients take turns, so a flooding client delays only itself.
 //!
-//! The queue gives slots to clients round-robin, not in the order of requests. So a light client
-//! waits for one free slot, however many requests other clients send.
+//! The queue hands out slots to clients round-robin rather than in request order. A light client
+//! therefore waits for only one free slot, however many requests other clients send.
 //!
-//! A client keeps a stream or a body for as long as it likes, so turns cannot share them. Instead a
-//! client may hold only as much as remains free: the first gets half, the next a quarter. The names
-//! "flow" and "priority level" are those of API Priority and Fairness.
+//! Streams and bodies cannot be shared by taking turns, because a client can hold them for as long
+//! as it likes. Instead, a client may hold only as much as remains free: the first gets up to half,
+//! and the next up to a quarter. The terms "flow" and "priority level" come from API Priority and
+//! Fairness.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -16,9 +17,9 @@ use tokio::time::Instant;
 
 use crate::limits::Limits;
 
-/// How many clients are remembered that have nothing under way: for their rates.
+/// How many idle clients are remembered, in order to track their request rates.
 const IDLE_MAX: usize = 1_000;
-/// Over how many seconds a rate is an average.
+/// The window over which a request rate is averaged, in seconds.
 const RATE_SECONDS: f64 = 2.0;
 
 /// The flow of the other members' own requests.
@@ -32,7 +33,7 @@ pub struct PriorityLevels {
     workload: Arc<FairQueue>,
 }
 
-/// The requests that count together: those of a user, or of all ServiceAccounts of a namespace.
+/// Requests that are counted together: those of one user, or of all ServiceAccounts in a namespace.
 #[derive(Debug)]
 pub struct Flow {
     queue: Arc<FairQueue>,
@@ -53,7 +54,7 @@ struct State {
     streams: usize,
     body_bytes: usize,
     clients: BTreeMap<Arc<str>, Client>,
-    /// Clients that wait, each once.
+    /// The round-robin rotation of clients that have waiting requests.
     circle: VecDeque<Arc<str>>,
 }
 
@@ -68,21 +69,21 @@ struct Client {
     at: Instant,
 }
 
-/// A slot, until it is dropped.
+/// A request slot, which is released on drop.
 #[derive(Debug)]
 pub(crate) struct Turn {
     queue: Arc<FairQueue>,
     client: Arc<str>,
 }
 
-/// A place for a stream, until it is dropped.
+/// A stream slot, which is released on drop.
 #[derive(Debug)]
 pub(crate) struct StreamPermit {
     queue: Arc<FairQueue>,
     client: Arc<str>,
 }
 
-/// The counted bytes of one body, until it is dropped.
+/// The memory reserved for one request body, which is released on drop.
 #[derive(Debug)]
 pub(crate) struct BodyShare {
     queue: Arc<FairQueue>,
@@ -105,13 +106,15 @@ impl PriorityLevels {
         }
     }
 
-    /// The bounds of each level.
+    /// Returns the limits, which are the same for each level.
     pub(crate) fn limits(&self) -> &Limits {
         &self.system.limits
     }
 
-    /// The flow of an authenticated user. An impersonation does not change it.
+    /// Returns the flow of an authenticated user. Impersonation does not change it.
     pub(crate) fn flow(&self, user: &UserInfo) -> Flow {
+        // ServiceAccounts share their namespace's flow, so creating more of them gains no extra
+        // capacity.
         let account = user
             .name
             .strip_prefix("system:serviceaccount:")
@@ -148,22 +151,22 @@ impl Flow {
     ///
     /// # Errors
     ///
-    /// 429 when the client asks too often, too many of its requests wait, or this one waited too
-    /// long.
+    /// Fails with 429 if the client exceeds its rate, has too many requests waiting, or this
+    /// request times out in the queue.
     pub(crate) async fn turn(&self) -> Result<Turn, Status> {
         self.queue.take(&self.client).await
     }
 
-    /// A place for a watch, a log or a tunnel.
+    /// Reserves a stream slot for a watch, log or tunnel.
     ///
     /// # Errors
     ///
-    /// 429 when no place is free, or the client has too many.
+    /// Fails with 429 if no slot is free or the client holds too many.
     pub(crate) fn stream(&self) -> Result<Arc<StreamPermit>, Status> {
         self.queue.stream(&self.client)
     }
 
-    /// A share of no bytes yet.
+    /// Creates an empty reservation for a request body.
     pub(crate) fn body_share(&self) -> BodyShare {
         BodyShare {
             queue: Arc::clone(&self.queue),
@@ -174,11 +177,11 @@ impl Flow {
 }
 
 impl BodyShare {
-    /// Raises the share to `bytes`, unless it has as many.
+    /// Grows the reservation to `bytes`, unless it is already that large.
     ///
     /// # Errors
     ///
-    /// 429 when the client would then hold more bytes than remain free.
+    /// Fails with 429 if the client would then hold more bytes than remain free.
     pub(crate) fn grow_to(&mut self, bytes: usize) -> Result<(), Status> {
         let Some(more) = bytes.checked_sub(self.bytes).filter(|more| *more > 0) else {
             return Ok(());
@@ -242,7 +245,7 @@ impl FairQueue {
         if !client.spend(self.limits.rate_per_client) {
             return Err(too_many("the user makes too many requests a second"));
         }
-        // While a slot is free, no eligible request is waiting.
+        // This does not jump the queue: while a slot is free, no eligible request is waiting.
         if *running < self.limits.requests && client.running < self.limits.requests_per_client {
             *running += 1;
             client.running += 1;
@@ -252,7 +255,7 @@ impl FairQueue {
             }));
         }
         if client.waiting.len() >= self.limits.waiting_per_client {
-            // Cancelled requests are still in the queue.
+            // Canceled requests stay in the queue, so purge them before rejecting this one.
             client.waiting.retain(|waiting| !waiting.is_closed());
         }
         if client.waiting.len() >= self.limits.waiting_per_client {
@@ -362,9 +365,10 @@ impl FairQueue {
                 circle.push_back(name);
             }
         }
+        // Unlock before sending, because dropping an undelivered turn takes the lock again.
         drop(state);
         for (waiting, turn) in given {
-            // If the request was just cancelled, dropping the turn returns the slot.
+            // If the request was just canceled, dropping the turn releases the slot.
             let _ = waiting.send(turn);
         }
     }
@@ -382,7 +386,7 @@ enum Asked {
 }
 
 impl Client {
-    /// Takes one request off the rate; false when nothing is left of it.
+    /// Takes one token from the rate limiter's bucket. Returns `false` if the bucket is empty.
     fn spend(&mut self, rate: u32) -> bool {
         let now = Instant::now();
         let rate = f64::from(rate);
@@ -396,7 +400,7 @@ impl Client {
         enough
     }
 
-    /// The first that still waits.
+    /// Removes and returns the first request that is still waiting.
     fn next_waiting(&mut self) -> Option<oneshot::Sender<Turn>> {
         while let Some(waiting) = self.waiting.pop_front() {
             if !waiting.is_closed() {
@@ -408,8 +412,8 @@ impl Client {
 }
 
 impl Turn {
-    /// Gives this slot back for one at the same level of other queues, unless it is of those
-    /// queues.
+    /// Exchanges this slot for one at the same priority level in `levels`, unless it already
+    /// belongs there.
     pub(crate) async fn move_to(&mut self, levels: &PriorityLevels) -> Result<(), Status> {
         let queue = levels.level(self.queue.is_system);
         if !Arc::ptr_eq(&self.queue, queue) {
@@ -426,6 +430,7 @@ impl Drop for Turn {
         if let Some(client) = state.clients.get_mut(&self.client) {
             client.running -= 1;
         }
+        // `give` takes the same lock.
         drop(state);
         self.queue.give();
     }
@@ -441,7 +446,7 @@ impl Drop for StreamPermit {
     }
 }
 
-/// Kubernetes' words, and why.
+/// Builds a 429 with Kubernetes' standard message, followed by the reason.
 pub(super) fn too_many(why: &str) -> Status {
     let message = format!("Too many requests, please try again later: {why}");
     let details = StatusDetails {
@@ -523,7 +528,7 @@ mod tests {
             (429, 1)
         );
         turns.take("b").await.unwrap();
-        // A cancelled request frees its place.
+        // A canceled request frees its place in the queue.
         drop(waiting);
         assert!(matches!(turns.ask("a").unwrap(), Asked::Wait(_)));
     }

@@ -1,5 +1,4 @@
-//! The answers and the watches that the faults of an [`Injector`] give, and the route
-//! `/coracle/v1/faults`.
+//! Applies an [`Injector`]'s faults to responses and watches, and serves `/coracle/v1/faults`.
 
 use std::sync::Arc;
 
@@ -25,11 +24,11 @@ use crate::api_server::ApiServer;
 use crate::fault::injector::{Exchange, Hold, Injector, Rule};
 use crate::fault::{Effect, Fault, Subject, without_group};
 
-/// Marks the requests of a test's client, which has faults of its own.
+/// Marks a request from a test client, which has its own faults.
 #[derive(Clone, Debug)]
 pub struct Tested {
     pub injector: Arc<Injector>,
-    /// Cancelling it ends the controller that sent the request.
+    /// Canceling this terminates the controller that sent the request.
     pub controller: Option<CancellationToken>,
 }
 
@@ -37,7 +36,7 @@ pub struct Tested {
 #[derive(Clone, Copy, Debug)]
 pub struct Broken;
 
-/// A request on its way through an injector. `server.rs` has the steps that need the server.
+/// A request passing through an injector. The steps that need the server are in `server.rs`.
 pub(super) struct Interception {
     pub(super) tested: Tested,
     pub(super) info: RequestInfo,
@@ -48,7 +47,7 @@ pub(super) struct Interception {
 }
 
 impl Interception {
-    /// The frames of a watch, after its faults.
+    /// Applies faults to the frames of a watch.
     pub(super) fn frames(
         self,
         replica: Arc<Replica>,
@@ -69,7 +68,7 @@ impl Interception {
     }
 }
 
-/// The response that stands for none: its connection or stream breaks before the body.
+/// Simulates a lost response: the connection or stream breaks before the body.
 pub(super) fn broken() -> http::Response<Body> {
     let reset = std::io::Error::from(std::io::ErrorKind::ConnectionReset);
     let mut response =
@@ -78,7 +77,7 @@ pub(super) fn broken() -> http::Response<Body> {
     response
 }
 
-/// The refusals of kube-apiserver under load or without its etcd.
+/// Returns the error that kube-apiserver gives with `code` when it is overloaded or has lost etcd.
 pub(super) fn refusal(code: u16) -> Status {
     match code {
         429 => Status::failure(
@@ -100,7 +99,7 @@ pub(super) fn refusal(code: u16) -> Status {
     }
 }
 
-/// A member that has seen nothing after this view.
+/// A simulated stale member that has seen nothing after `view`.
 pub(super) struct Behind<'a> {
     pub(super) member: &'a ApiServer,
     pub(super) view: View,
@@ -136,7 +135,7 @@ impl Published for Behind<'_> {
     }
 }
 
-/// The parts of a frame that select it.
+/// The fields of a watch frame that faults select on.
 #[derive(Deserialize)]
 struct Frame {
     r#type: String,
@@ -162,9 +161,9 @@ struct Watch {
     replica: Arc<Replica>,
     subject: Subject,
     frames: BoxStream<'static, Bytes>,
-    /// The revision of a server that is behind, and when it catches up.
+    /// The revision of a simulated stale server, and when it catches up.
     behind: Option<(Revision, Instant)>,
-    /// The view that the client gets after this fault.
+    /// The view that the client gets once this fault ends.
     older: Option<(Hold, View)>,
 }
 
@@ -189,6 +188,7 @@ impl Watch {
             return Some(frame);
         };
         let revision = Revision::parse(&metadata.resource_version).unwrap_or_default();
+        // A stale server has not seen this event yet, so hold it back until the server catches up.
         if let Some((_, until)) = self.behind.take_if(|(reached, _)| revision > *reached) {
             tokio::time::sleep_until(until).await;
             self.note("catches up");
@@ -242,7 +242,7 @@ impl Watch {
         ));
     }
 
-    /// The last frame of a watch whose revision the server has lost.
+    /// Ends the watch, and returns the 410 frame that reports its revision as too old.
     fn expire(&mut self) -> Bytes {
         self.note("ends with 410");
         self.frames = stream::empty().boxed();
@@ -265,11 +265,11 @@ impl Watch {
 /// The injected faults of this process.
 #[derive(Serialize)]
 struct FaultList {
-    /// The faults in the order of their injection.
+    /// The faults, in the order they were injected.
     items: Vec<Rule>,
 }
 
-/// The injector of a server that allows faults.
+/// Returns the server's injector, or an error if it does not allow faults.
 pub(super) fn injector(injector: Option<&Injector>) -> Result<&Injector, Status> {
     injector.ok_or_else(|| {
         Status::bad_request("this server injects no faults; start it with --allow-faults")
@@ -287,7 +287,7 @@ pub(super) fn inject(injector: &Injector, view: &View, body: &[u8]) -> Result<()
     injector.inject(faults).map_err(Status::bad_request)
 }
 
-/// One fault or a list of them.
+/// Parses and validates either one fault or a list of them.
 fn read(body: &[u8], view: &View) -> Result<Vec<Fault>, String> {
     let faults = if body.trim_ascii_start().starts_with(b"[") {
         serde_json::from_slice(body)

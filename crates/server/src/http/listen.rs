@@ -1,4 +1,4 @@
-//! The listening socket: TLS, HTTP/1.1 and HTTP/2 on one port, with bounds on unauthenticated
+//! The listening socket: TLS, HTTP/1.1 and HTTP/2 on one port, with limits on unauthenticated
 //! connections.
 
 use std::convert::Infallible;
@@ -29,20 +29,21 @@ use crate::http::HttpServer;
 
 /// How long a client may take for its TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a client may take for the head of a request.
+/// How long a client may take to send a request's headers.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(30);
 /// The idle time before TCP keepalive starts, and the interval of its probes.
 const SILENCE: Duration = Duration::from_secs(30);
 const ASK_EVERY: Duration = Duration::from_secs(10);
-/// How large the head of a request may be.
+/// The maximum size and number of a request's headers.
 const HEAD_BYTES_MAX: usize = 64 << 10;
 const HEADERS_MAX: usize = 128;
 /// The interval of the check for stalled bodies.
 const STALL_LOOK: Duration = Duration::from_secs(5);
-/// Streams of one HTTP/2 connection: client-go keeps a watch per kind on one.
+/// The maximum number of streams per HTTP/2 connection. client-go runs one watch per kind over a
+/// single connection.
 const STREAMS_MAX: u32 = 1000;
 
-/// Takes the address, or says in one line why it cannot be had.
+/// Binds the address, or explains in one line why that failed.
 pub async fn bind(address: SocketAddr) -> Result<TcpListener, Error> {
     TcpListener::bind(address).await.map_err(|source| {
         let hint = match source.kind() {
@@ -60,11 +61,11 @@ pub async fn bind(address: SocketAddr) -> Result<TcpListener, Error> {
     })
 }
 
-/// Where a connection leads: to the API server, or to the member behind it.
+/// The endpoints behind the socket: the API server, and the member's peer network.
 #[derive(Clone, Debug)]
 pub struct Doors {
     pub certificate: Arc<ServerCertificate>,
-    /// A test suite's configuration, in place of the certificate.
+    /// A test suite's TLS configuration, which overrides `certificate`.
     pub stand_in: Option<Arc<rustls::ServerConfig>>,
     pub network: Option<Arc<Network>>,
 }
@@ -84,7 +85,8 @@ pub async fn serve(server: Arc<HttpServer>, listener: TcpListener, doors: Doors)
         let (stream, from) = match accepted {
             Ok(accepted) => accepted,
             Err(error) => {
-                // Out of file descriptors, mostly: give others the time to close theirs.
+                // This usually means that file descriptors have run out, so give others time to
+                // close theirs.
                 tracing::warn!(%error, "cannot accept a connection");
                 tokio::time::sleep(Duration::from_millis(50)).await;
                 continue;
@@ -105,12 +107,14 @@ pub async fn serve(server: Arc<HttpServer>, listener: TcpListener, doors: Doors)
     }
 }
 
-/// Does the TLS handshake. For a peer's connection, also returns the peer network.
+/// Performs the TLS handshake. For a peer connection, also returns the peer network.
 async fn shake_hands(
     doors: Doors,
     authority: &Authority,
     stream: TcpStream,
 ) -> std::io::Result<(TlsStream<Transport>, Option<Arc<Network>>)> {
+    // Peers and clients share the port but trust different CAs, so read the ClientHello before
+    // choosing a configuration.
     let start =
         LazyConfigAcceptor::new(rustls::server::Acceptor::default(), Transport::Left(stream))
             .await?;
@@ -149,7 +153,8 @@ async fn connection(
     );
     let stream = match handshake.await {
         Ok(Ok((stream, Some(network)))) => {
-            // A member's other connections carry the traffic of pods, which could fill the reserve.
+            // Keep only control connections. A member's other connections carry pod traffic, which
+            // could fill the reserve.
             if let Some(reserved) =
                 reserved.filter(|_| stream.get_ref().1.alpn_protocol() == Some(CONTROL))
             {
@@ -199,8 +204,8 @@ async fn connection(
             }
             let is_head = request.method() == http::Method::HEAD;
             let own = Arc::clone(&own);
-            // The box keeps hyper from copying the large future. With HTTP/2, hyper would send a
-            // body for HEAD.
+            // Boxing keeps hyper from copying the large future. The body of a HEAD response is
+            // removed because hyper would send it over HTTP/2.
             discard_unread(request, |request| {
                 Box::pin(super::respond(own, request.map(Body::new)))
             })
@@ -240,11 +245,12 @@ async fn connection(
         }
         () = server.replica.shutdown.cancelled() => {}
     }
+    // The member is stopping. Give requests in flight a moment to finish.
     connection.as_mut().graceful_shutdown();
     let _ = tokio::time::timeout(Duration::from_secs(2), connection).await;
 }
 
-/// Ends when a body of the connection stalls.
+/// Completes when one of the connection's response bodies stalls.
 async fn stalled(movement: &Movement, longest: Duration) {
     let mut looks = tokio::time::interval(STALL_LOOK.min(longest));
     loop {

@@ -1,4 +1,4 @@
-//! The bodies of requests. This is the only place that buffers one, and it counts each against
+//! Request bodies. This is the only place that buffers them, and it counts each one against
 //! [`crate::limits::Limits::body_bytes`].
 
 use axum::body::{Body, HttpBody as _};
@@ -13,11 +13,11 @@ use crate::http::HttpServer;
 
 /// The HTTP/2 window of a connection: the bytes that a client can send before the server reads any.
 pub(super) const WINDOW_BYTES: u32 = 256 << 10;
-/// The memory that a request takes beside its body. It bounds the number of requests whose bodies
-/// never come.
+/// The memory charged to a request in addition to its body. This limits the number of requests
+/// whose bodies never arrive.
 const OVERHEAD_BYTES: usize = 16 << 10;
 
-/// A request's body. Its bytes count for the client's flow until this value is dropped.
+/// A request's body. Its bytes are charged to the client's flow until this value is dropped.
 #[expect(missing_debug_implementations, reason = "the body may be a Secret")]
 pub struct RequestBody {
     unread: Body,
@@ -25,12 +25,12 @@ pub struct RequestBody {
 }
 
 impl RequestBody {
-    /// Counts the bytes that the connection may buffer for a body. A client in the process has no
-    /// flow, and nothing counts.
+    /// Reserves the bytes that the connection may buffer for a body. An in-process client has no
+    /// flow, so nothing is charged.
     ///
     /// # Errors
     ///
-    /// 429 when the flow has no room for them.
+    /// Fails with 429 if the flow has no room for the reservation.
     pub fn admit(flow: Option<&Flow>, body: Body) -> Result<Self, Status> {
         let mut share = flow.filter(|_| !body.is_end_stream()).map(Flow::body_share);
         if let Some(share) = &mut share {
@@ -52,16 +52,16 @@ impl RequestBody {
         self.unread.is_end_stream()
     }
 
-    /// The body as a stream, for a caller that passes it on.
+    /// Takes the body as a stream, for a caller that forwards it.
     pub(crate) fn take(&mut self) -> Body {
         std::mem::take(&mut self.unread)
     }
 
-    /// Counts what the request has made of its body, in place of the body.
+    /// Charges the flow for data derived from the body, instead of for the body itself.
     ///
     /// # Errors
     ///
-    /// 429 when the flow has no room for these bytes.
+    /// Fails with 429 if the flow has no room for these bytes.
     pub(crate) fn count(&mut self, bytes: usize) -> Result<(), Status> {
         self.share
             .as_mut()
@@ -72,8 +72,8 @@ impl RequestBody {
     ///
     /// # Errors
     ///
-    /// 413 beyond `limit` bytes, 408 after the time that a client may stall, and 429 when the flow
-    /// has no room.
+    /// Fails with 413 if the body exceeds `limit`, with 408 if the client stalls for too long, and
+    /// with 429 if the flow has no room.
     pub async fn read(&mut self, server: &HttpServer, limit: usize) -> Result<Bytes, Status> {
         let mut body = self.take();
         let mut bytes = Vec::new();
@@ -99,6 +99,7 @@ impl RequestBody {
                     message,
                 ));
             }
+            // Grow the buffer by hand, so that the flow is charged before each allocation.
             if length > bytes.capacity() {
                 let capacity = (bytes.capacity() * 2).min(declared).max(length);
                 if let Some(share) = &mut self.share {
@@ -106,9 +107,10 @@ impl RequestBody {
                 }
                 bytes.reserve_exact(capacity - bytes.len());
             }
-            // A kept piece would hold the connection's whole buffer, however short the piece is.
+            // Copy the chunk. Keeping it would pin the connection's whole buffer, however short the
+            // chunk is.
             bytes.extend_from_slice(&piece);
-            // An image upload may take any time while it makes progress.
+            // An image upload may take any amount of time, as long as it keeps making progress.
             if limit > server.api.options.max_body.max(MANIFEST_BYTES_MAX) {
                 began = Instant::now();
             }
@@ -117,7 +119,7 @@ impl RequestBody {
     }
 }
 
-/// The answer to a body that stalls.
+/// The error for a body that stalls.
 pub(super) fn late() -> Status {
     Status::failure(
         408,
@@ -126,7 +128,7 @@ pub(super) fn late() -> Status {
     )
 }
 
-/// The answer to a body that breaks off.
+/// The error for a body that is cut off.
 pub(super) fn unreadable(error: &axum::Error) -> Status {
     Status::bad_request(format!("the body of the request cannot be read: {error}"))
 }

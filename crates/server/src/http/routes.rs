@@ -1,6 +1,6 @@
-//! Serves the rows of [`coracle_routes::table`].
+//! Serves the routes in [`coracle_routes::table`].
 //!
-//! Every request takes the same steps, as its row's [`Rules`] say:
+//! Every request goes through the same steps, as specified by its route's [`Rules`]:
 //!
 //! 1. The server authorizes it. If that needs the authorizer, the request holds a slot meanwhile.
 //! 2. The server reads the body without a slot, or a client that sends none would keep the slot.
@@ -38,11 +38,11 @@ pub(super) struct Incoming<'a> {
     server: &'a Arc<HttpServer>,
     parts: &'a Parts,
     flow: Option<&'a Flow>,
-    /// The decoded path and query, the user, and the headers of an impersonation.
+    /// The decoded path and query, the user, and any impersonation headers.
     request: Request,
 }
 
-/// The row of a request, if this build serves it.
+/// Finds the route for a request, if this build serves it.
 pub(super) fn find(parts: &Parts, path: &str) -> Option<Found> {
     coracle_routes::find(&parts.method, path, parts.uri.query())
         .filter(|found| cfg!(feature = "wasm") || found.rules().permission != Permission::Call)
@@ -67,7 +67,7 @@ impl<'a> Incoming<'a> {
         })
     }
 
-    /// Serves a path of the table.
+    /// Serves a path from the route table.
     pub(super) async fn serve(
         mut self,
         found: Found,
@@ -79,6 +79,7 @@ impl<'a> Incoming<'a> {
         if rules.permission.needs_authorizer() {
             turn = wait_for_turn(self.flow).await?;
         }
+        // The path exists, but not for this method. Authorization still comes before the 405.
         let Found::Route(route) = found else {
             // The verb of a key-value request follows from its method, so there is none to check.
             if !matches!(rules.permission, Permission::KeyValues { .. }) {
@@ -94,6 +95,7 @@ impl<'a> Incoming<'a> {
             stream = self.flow.map(Flow::stream).transpose()?;
         }
         let mut bytes = Bytes::new();
+        // Release the slot while reading, or a client that never sends its body would hold it.
         if let Some(limit) = rules.body_bytes_max {
             turn = None;
             bytes = body.read(self.server, limit).await?;
@@ -110,7 +112,7 @@ impl<'a> Incoming<'a> {
         response
     }
 
-    /// Serves `/metrics`, which is outside the table because its path is Kubernetes'.
+    /// Serves `/metrics`, which is not in the route table because it is a Kubernetes path.
     pub(super) async fn serve_metrics(self) -> Result<Response<Body>, Status> {
         let _turn = wait_for_turn(self.flow).await?;
         self.authorize_path(Consistency::Local).await?;
@@ -120,8 +122,8 @@ impl<'a> Incoming<'a> {
         Ok(body::plain(admin::metrics(self.server, self.parts).await))
     }
 
-    /// The answer for a path of Coracle's that the table lacks. As in Kubernetes, only a user with
-    /// a role for the path learns that it does not exist.
+    /// Responds to a Coracle path that is not in the route table. As in Kubernetes, only a user who
+    /// is authorized for the path learns that it does not exist.
     pub(super) async fn refuse_unknown(self) -> Result<Response<Body>, Status> {
         self.check_query()?;
         let _turn = wait_for_turn(self.flow).await?;
@@ -129,7 +131,8 @@ impl<'a> Incoming<'a> {
         Err(Status::unknown_path())
     }
 
-    /// The parser of queries drops a pair that it cannot decode, and that pair may be `dryRun`.
+    /// Rejects a query that cannot be fully decoded. The parser silently drops such pairs, and one
+    /// of them could be `dryRun`.
     fn check_query(&self) -> Result<(), Status> {
         let pairs = self.parts.uri.query().unwrap_or_default().split('&');
         if self.request.query.len() == pairs.filter(|pair| !pair.is_empty()).count() {
@@ -157,7 +160,7 @@ impl<'a> Incoming<'a> {
             Permission::PerObject if rules.body_bytes_max.is_some() => {
                 check_head(server, request).await
             }
-            // These routes must answer without a leader, so they do not wait for a newer view.
+            // These routes must work without a leader, so they do not wait for a newer view.
             Permission::PerObject => check_request(options, &server.replica.view(), request),
             Permission::Path => {
                 self.request.user = self.authorize_path(rules.consistency).await?;
@@ -168,8 +171,8 @@ impl<'a> Incoming<'a> {
                 admin::check_is_master(&self.request.user, because)
             }
             Permission::KeyValues { verb } => {
-                // Only the path counts. Otherwise a query could name a ServiceAccount for a request
-                // that lists the buckets of all.
+                // Use only the path. Otherwise the query could name one ServiceAccount in a request
+                // that lists the buckets of all of them.
                 let bucket = ListKeys.parameters(&request.path, &[]);
                 let owner = (bucket.namespace.as_str(), bucket.service_account.as_str());
                 // The handler also relies on this barrier to see every acknowledged write.
@@ -192,7 +195,7 @@ impl<'a> Incoming<'a> {
         let replica = &self.server.replica;
         let check = || check_path(&self.server.api.options, &replica.view(), &self.request);
         let credential = self.credential();
-        // Only the state says whether a certificate is revoked.
+        // Only the replicated state can tell whether a certificate has been revoked.
         let needs_state =
             consistency != Consistency::Local || credential.is_some_and(Credential::is_certificate);
         if !replica.is_current() && (needs_state || check().is_err()) {
@@ -201,6 +204,7 @@ impl<'a> Incoming<'a> {
         let user = check()?;
         if consistency == Consistency::Linearizable {
             replica.read().await?;
+            // The read barrier may have brought in a revocation.
             if let Some(credential) = credential {
                 self.server.api.keyring.trust().check(credential)?;
             }
@@ -208,7 +212,7 @@ impl<'a> Incoming<'a> {
         Ok(user)
     }
 
-    /// Runs a route's handler. `bytes` is the body if the row has a limit for it; otherwise `body`
+    /// Runs a route's handler. `bytes` is the body if the route has a body limit. Otherwise `body`
     /// is still unread.
     async fn dispatch(
         &self,
@@ -393,8 +397,7 @@ impl<'a> Incoming<'a> {
         })
     }
 
-    /// Serves images and the files of volumes to other members, and receives the files of a
-    /// restore.
+    /// Serves images and volume files to other members, and receives the files of a restore.
     async fn transfer(&self, route: RouteId, piece: Bytes) -> Result<Body, Status> {
         let copies = self.server.api.copies();
         let volumes = self.server.api.volumes();
@@ -427,7 +430,8 @@ impl<'a> Incoming<'a> {
         body.map_err(Status::bad_request)
     }
 
-    /// Applies or deletes a whole manifest. Each object becomes a request of the client's own.
+    /// Applies or deletes a whole manifest. Each object becomes a separate request on behalf of the
+    /// client.
     async fn manifest(
         &self,
         verb: Verb,
@@ -446,12 +450,14 @@ impl<'a> Incoming<'a> {
         let manifest = manifests::read(&text);
         let length = text.len();
         drop(text);
-        // The requests for the objects take slots of their own.
+        // Release the slot, because the request for each object takes its own.
         *turn = None;
         let report = match manifest {
             Ok(manifest) => {
                 body.count(length + manifests::size(&manifest))?;
                 let mut caller = caller(self.server, self.request.user.clone());
+                // Carry over the client's address, credential and impersonation, so that limits,
+                // revocation and auditing apply to each object.
                 if let Some(Outside { from, .. }) = parts.extensions.get() {
                     caller.extensions.insert(Outside {
                         movement: Arc::default(),
@@ -482,8 +488,8 @@ impl<'a> Incoming<'a> {
         self.parts.extensions.get()
     }
 
-    /// Refuses other query parameters. If the server ignored one such as `dryRun` or `key`, it
-    /// would do more than the client meant. `subject` begins the message.
+    /// Rejects query parameters that are not in `known`. Ignoring one such as `dryRun` or `key`
+    /// would make the server do more than the client intended. `subject` starts the error message.
     fn refuse_parameters_except(&self, subject: &str, known: &[&str]) -> Result<(), Status> {
         let mut names = self.request.query.iter().map(|(name, _)| name.as_str());
         match names.find(|name| !known.contains(name)) {
@@ -494,9 +500,9 @@ impl<'a> Incoming<'a> {
         }
     }
 
-    /// Refuses a browser's request unless its media type is one that needs a CORS preflight. Any
-    /// web page can make a browser post a form or plain text, with the user's certificate or to
-    /// `kubectl proxy`.
+    /// Rejects a browser's request unless its media type requires a CORS preflight. Without one,
+    /// any web page could make a browser post a form or plain text, with the user's certificate or
+    /// through `kubectl proxy`.
     fn check_browser(&self, is_allowed: fn(&[u8]) -> bool, message: &str) -> Result<(), Status> {
         let headers = &self.parts.headers;
         let media = headers.get(http::header::CONTENT_TYPE);
@@ -514,7 +520,7 @@ fn decode<O: Operation>(_: O, body: Bytes) -> Result<<O::Request as Payload>::Va
     Ok(O::Request::decode(body)?)
 }
 
-/// The successful response of an operation.
+/// Builds the success response for an operation.
 pub(super) fn reply<O: Operation>(_: O, value: &<O::Response as Payload>::Value) -> Response<Body> {
     let mut response = coracle_api::Response::json(200, O::Response::encode(value));
     if let Some(content) = O::Response::content().filter(|content| content.type_name.is_none()) {

@@ -1,5 +1,5 @@
-//! The state behind a member's routes. Only the handlers of HTTP and the embedding API take it;
-//! other parts take single handles.
+//! The state behind a member's routes. Only the HTTP handlers and the embedding API use all of it.
+//! Other parts take individual handles.
 
 use std::sync::Arc;
 
@@ -30,7 +30,7 @@ use crate::fault::injector::{Exchange, Injector, Outcome, Recorded};
 use crate::fault::{Effect, Fault, Subject};
 use crate::member_health::Origin;
 
-/// The annotation that causes a conflict.
+/// The annotation that is added and removed to inject a conflict.
 const CONFLICT_ANNOTATION: &str = "coracle.dev/conflict";
 
 /// Sessions, admission and limits for clients and joining machines.
@@ -39,18 +39,18 @@ pub struct Access {
     pub sessions: Sessions,
     /// Whether a test suite has supplied the server's keys.
     pub stands_in: bool,
-    /// The bounds on requests.
+    /// The limits on requests.
     pub requests: PriorityLevels,
-    /// Bounds the WebAssembly images in memory, which are too large for
+    /// Limits the number of WebAssembly images in memory, which are too large for
     /// [`crate::limits::Limits::body_bytes`].
     pub image_uploads: Semaphore,
-    /// The log of requests, where one is wanted.
+    /// The audit log, if it is enabled.
     pub audit: Option<Arc<AuditLog>>,
-    /// Lets other machines join, where the cluster can have more.
+    /// Admits other machines, if the cluster can have any.
     pub gate: Option<Gate>,
 }
 
-/// What a member serves over HTTP: the Kubernetes API, the logs of pods, and Coracle's own routes.
+/// A member's HTTP server, which serves the Kubernetes API, pod logs, and Coracle's own routes.
 #[derive(Debug)]
 pub struct HttpServer {
     pub api: Arc<ApiServer>,
@@ -58,21 +58,22 @@ pub struct HttpServer {
     pub supervisor: Arc<Supervisor>,
     pub access: Access,
     pub origin: Origin,
-    /// Without the identity, which can change.
+    /// The inputs for a backup, except for the identity, which can change and is filled in for each
+    /// backup.
     pub backup: BackupSource,
     pub images: Arc<Images>,
     pub logs: Arc<LogStore>,
     pub metrics: Arc<Metrics>,
-    /// The faults of all clients, where administrators may inject them.
+    /// The faults injected for all clients, if administrators are allowed to inject them.
     pub faults: Option<Arc<Injector>>,
-    /// The key-value calls of the workers' pods.
+    /// Serves the key-value calls of pods on workers.
     pub keys_of_workers: coracle_node_driver::key_values::pods::Pods,
     /// The ports that the members of this process hold for Services.
     pub open_ports: Arc<OpenPorts>,
 }
 
 impl HttpServer {
-    /// The handles with which this member calls pods.
+    /// Returns the handles that this member uses to call pods.
     #[cfg(feature = "wasm")]
     pub fn reach(&self) -> coracle_node_driver::component::Reach {
         coracle_node_driver::component::Reach {
@@ -81,8 +82,8 @@ impl HttpServer {
         }
     }
 
-    /// Makes a join token as [`crate::admit::create`] does, if another machine can join. Its maker
-    /// is the member whose token the client has, or else this one.
+    /// Creates a join token with [`crate::admit::create`], if other machines can join. The token is
+    /// attributed to the member whose admin token the client used, or else to this member.
     pub async fn join_token(
         &self,
         client: Option<&Credential>,
@@ -97,9 +98,9 @@ impl HttpServer {
         crate::admit::create(&self.api, maker.unwrap_or(self.origin.id), asked).await
     }
 
-    /// A backup of everything that was acknowledged before now, in pieces; sealed with the keys to
-    /// the data, or with a passphrase. `with_files` adds the imported images and the files of local
-    /// volumes.
+    /// Streams a backup of every write acknowledged before this call. It is sealed with the data
+    /// directory's keys, or with `passphrase` if given. `with_files` adds the imported images and
+    /// the files of local volumes.
     pub async fn save(
         &self,
         passphrase: Option<String>,
@@ -107,7 +108,8 @@ impl HttpServer {
     ) -> Result<Chunks, Status> {
         self.replica.check_is_full()?;
         self.replica.read().await?;
-        // A restored member follows its state to newer keys, never to older ones.
+        // Read the keys before the state. A restored member can follow its state to newer keys, but
+        // never to older ones.
         let source = BackupSource {
             identity: self.api.keyring.identity().files(),
             ..self.backup.clone()
@@ -131,8 +133,8 @@ impl HttpServer {
 }
 
 impl Interception {
-    /// Counts a request, and waits for its delay. `None`: no injector applies, or the request names
-    /// no resource.
+    /// Counts a request and waits out any injected delay. Returns `None` if no injector applies or
+    /// the request names no resource.
     pub(super) async fn begin(
         server: &HttpServer,
         extensions: &http::Extensions,
@@ -182,7 +184,8 @@ impl Interception {
         }))
     }
 
-    /// Answers the request. `None`: the client gets no answer.
+    /// Serves the request with its fault applied. Returns `None` if the client should get no
+    /// response.
     pub(super) async fn answer(
         &self,
         server: &HttpServer,
@@ -268,10 +271,10 @@ impl Interception {
         answer
     }
 
-    /// A conflict without a change would be a lie: a client may rely on the event that follows each
-    /// real one.
+    /// Really changes the object to cause a conflict. Faking the 409 is not enough, because a
+    /// client may rely on the watch event that follows every real conflict.
     async fn change_object(&self, server: &HttpServer, request: &Request) {
-        // A client without the right to write must not cause writes.
+        // A client without write permission must not be able to cause writes.
         if super::check_head(server, request).await.is_err() {
             return;
         }

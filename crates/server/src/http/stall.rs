@@ -1,8 +1,8 @@
 //! Closes the connections of clients that stop reading.
 //!
-//! A client can stall in two ways. The writer ([`Watched`]) sees a full socket buffer. The body
-//! ([`Moving`]) sees an HTTP/2 stream whose window stays closed although the connection answers
-//! pings. The connection's task polls [`Movement::is_stalled`] for that case.
+//! A client can stall in two ways. The writer ([`Watched`]) detects a full socket buffer. The body
+//! ([`Moving`]) detects an HTTP/2 stream whose window stays closed even though the connection
+//! responds to pings. The connection's task polls [`Movement::is_stalled`] for the second case.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -20,17 +20,17 @@ use http_body::{Body as HttpBody, Frame, SizeHint};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep};
 
-/// How the bodies of one connection move.
+/// Tracks the progress of one connection's response bodies.
 #[derive(Debug, Default)]
 pub struct Movement {
     /// The bodies that have not been polled since their last frame, with that frame's time.
     given: Mutex<Given>,
-    /// The connection has become a tunnel, whose two ends may be as slow as they are.
+    /// Whether the connection has become a tunnel, whose ends may be arbitrarily slow.
     is_tunnel: AtomicBool,
     cut: OnceLock<Mutex<Cut>>,
 }
 
-/// Completes when the connection's credentials end.
+/// Completes when the connection's credentials are no longer valid.
 type Cut = Shared<BoxFuture<'static, ()>>;
 
 #[derive(Debug, Default)]
@@ -40,7 +40,7 @@ struct Given {
 }
 
 impl Movement {
-    /// Whether a body waits for longer than this to be asked for more.
+    /// Returns whether any body has waited more than `longest` to be polled for its next frame.
     pub(crate) fn is_stalled(&self, longest: Duration) -> bool {
         self.lock()
             .since
@@ -48,7 +48,7 @@ impl Movement {
             .any(|since| since.elapsed() > longest)
     }
 
-    /// From here on nothing stalls.
+    /// Marks the connection as a tunnel, which turns off the write timeout.
     pub(crate) fn become_tunnel(&self) {
         self.is_tunnel.store(true, Ordering::Relaxed);
     }
@@ -73,7 +73,7 @@ impl Movement {
     }
 }
 
-/// A body that says when it moves.
+/// A response body that records its progress.
 pub(crate) struct Moving {
     body: Body,
     id: u64,
@@ -98,6 +98,8 @@ impl HttpBody for Moving {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
+        // The timer runs only between yielding a frame and the next poll. A body that is waiting
+        // for its own data, such as a quiet watch, is not stalled.
         self.movement.lock().since.remove(&self.id);
         let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
         if frame.is_some() {
@@ -127,7 +129,7 @@ pub(crate) struct Watched<S> {
     stream: S,
     movement: Arc<Movement>,
     longest: Duration,
-    /// Runs while a write waits.
+    /// The timer that runs while a write is pending.
     deadline: Option<Pin<Box<Sleep>>>,
 }
 
@@ -264,7 +266,7 @@ mod tests {
         assert!(movement.is_stalled(LONGEST));
         let _ = body.frame().await.unwrap();
         assert!(!movement.is_stalled(LONGEST));
-        // It waits for the next event, and so may the client.
+        // The body is waiting for the next event, so the client is not stalling.
         assert!(
             tokio::time::timeout(2 * LONGEST, body.frame())
                 .await

@@ -1,5 +1,5 @@
-//! Images that clients send: WebAssembly, which is taken in as a whole, and archives of containers'
-//! images, which pass through to Docker.
+//! Image uploads. A WebAssembly image is read whole, while a container image archive is streamed
+//! through to Docker.
 
 use std::io;
 use std::sync::Arc;
@@ -17,19 +17,19 @@ use futures_util::{Stream, StreamExt as _, stream};
 use super::request_body::{RequestBody, late, unreadable};
 use crate::http::HttpServer;
 
-/// How many WebAssembly images a member receives at one time. Each is whole in memory, and further
-/// uploads wait.
+/// How many WebAssembly images a member receives concurrently. Each is held entirely in memory, so
+/// further uploads wait.
 pub const IMAGE_UPLOADS_MAX: usize = 2;
 
-/// Takes an image in under a name.
+/// Imports an uploaded image under `name`.
 pub async fn image(
     server: &Arc<HttpServer>,
     name: String,
     body: Body,
 ) -> Result<ImageRecord, Status> {
     let stall = server.access.requests.limits().stall;
-    // Only a whole archive shows the kind of its image. One that is too large for WebAssembly, or
-    // of unknown size, goes to Docker unseen.
+    // An archive's image type is known only once all of it has been read. An archive that is too
+    // large for WebAssembly, or of unknown size, goes to Docker without inspection.
     let may_be_wasm = body
         .size_hint()
         .upper()
@@ -49,6 +49,7 @@ pub async fn image(
         .acquire()
         .await
         .map_err(|_| stopping())?;
+    // No flow is charged, because the permit above already limits this memory.
     let bytes = RequestBody::admit(None, Body::from_stream(whole))?
         .read(server, IMAGE_BYTES_MAX)
         .await?;
@@ -80,8 +81,8 @@ async fn begin(body: Body, stall: Duration) -> Result<(Bytes, BodyDataStream), S
     Ok((head.into(), pieces))
 }
 
-/// A body that breaks off where its client stalls or sends more than this: an archive that is not
-/// whole is not taken in.
+/// Wraps a body so that it fails if the client stalls or sends more than `most` bytes. The error
+/// keeps an incomplete archive from being imported.
 fn bounded(
     pieces: impl Stream<Item = Result<Bytes, axum::Error>> + Send + 'static,
     stall: Duration,

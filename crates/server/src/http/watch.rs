@@ -1,5 +1,5 @@
-//! A watch as a stream: the watcher pulls from the newest view at its own pace, and nothing in the
-//! brain knows it.
+//! Serves a watch as a stream. The watcher pulls from the latest view at its own pace, so the
+//! control loop does not know about it.
 
 use std::sync::Arc;
 
@@ -25,11 +25,11 @@ struct State {
     watcher: Box<Watcher>,
     views: Receiver<View>,
     closed: bool,
-    /// Given back when the stream ends.
+    /// Released when the stream ends.
     _permit: Option<Arc<StreamPermit>>,
 }
 
-/// The response; its headers go out before the first event.
+/// Builds the streaming response for a watch. The headers are sent before the first event.
 pub(super) fn respond(
     server: &Arc<HttpServer>,
     watcher: Box<Watcher>,
@@ -53,8 +53,8 @@ pub(super) fn respond(
     response
 }
 
-/// The same frames as text messages of a WebSocket. As in Kubernetes, the client must send an
-/// origin. It may name any one subprotocol, which has no effect.
+/// Like [`respond`], but sends the frames as WebSocket text messages. As in Kubernetes, the client
+/// must send an `Origin` header. It may name any single subprotocol, which has no effect.
 pub(super) fn tell(
     server: &Arc<HttpServer>,
     watcher: Box<Watcher>,
@@ -93,7 +93,7 @@ pub(super) fn tell(
     ))
 }
 
-/// The frames of a watch as they come, several at once where there are several.
+/// Streams a watch's frames, in batches of whatever is available.
 fn frames(
     server: &Arc<HttpServer>,
     watcher: Box<Watcher>,
@@ -119,12 +119,13 @@ fn frames(
     }
 }
 
-/// The next frames; `None` at the end.
+/// Returns the next batch of frames, or `None` when the watch ends.
 async fn next(state: &mut State) -> Option<Vec<Bytes>> {
     while !state.closed {
         let view = state.views.borrow_and_update().clone();
         let poll = state.watcher.poll(&view, state.server.replica.now());
         let polled = state.watcher.last_change(&view);
+        // Do not keep an old revision of the state alive while waiting.
         drop(view);
         state.closed = poll.closed;
         if !poll.frames.is_empty() {
@@ -133,6 +134,7 @@ async fn next(state: &mut State) -> Option<Vec<Bytes>> {
         if state.closed {
             break;
         }
+        // The watcher may need responses from webhooks before it can produce more frames.
         let calls = state.watcher.calls();
         if calls.is_empty() {
             wait(state, polled, poll.wake_at).await;

@@ -18,11 +18,11 @@ fn is_asked(headers: &HeaderMap) -> bool {
         .is_some_and(|protocol| protocol.as_bytes().eq_ignore_ascii_case(b"websocket"))
 }
 
-/// The WebSocket that a request asks for; `None` when it asks for none.
+/// Returns the WebSocket upgrade that a request asks for, if any.
 ///
 /// # Errors
 ///
-/// When the request is incomplete, or its connection can become none.
+/// Fails if the upgrade request is incomplete or the connection cannot be upgraded.
 pub(super) async fn asked(parts: &mut Parts) -> Result<Option<WebSocketUpgrade>, Status> {
     if !is_asked(&parts.headers) {
         return Ok(None);
@@ -33,11 +33,11 @@ pub(super) async fn asked(parts: &mut Parts) -> Result<Option<WebSocketUpgrade>,
         .map_err(|why| Status::bad_request(format!("unable to upgrade: {}", why.body_text())))
 }
 
-/// Takes the bearer token out of the subprotocols, so that one of the others can be agreed on.
+/// Removes the bearer token from the subprotocols, so that one of the others can be negotiated.
 ///
 /// # Errors
 ///
-/// When the token cannot be read, there are several, or no other subprotocol is named.
+/// Fails if the token is malformed, there are several tokens, or no other subprotocol is offered.
 pub(super) fn take_token(headers: &mut HeaderMap) -> Result<Option<String>, Status> {
     if !is_asked(headers) {
         return Ok(None);

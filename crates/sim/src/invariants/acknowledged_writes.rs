@@ -1,12 +1,12 @@
-//! No acknowledged write is lost: after a crash and a restart everything that was visible before is
-//! there, as it was.
+//! No acknowledged write is lost: everything that was visible before a crash is still there,
+//! unchanged, after the restart.
 
 use coracle_api::Object;
 use coracle_store::View;
 
 use super::{Broken, Checked};
 
-/// `before` is the state as it was when the member crashed: every acknowledged write is in it.
+/// `before` is the state at the time of the crash, which contains every acknowledged write.
 pub(super) fn check(before: &View, now: &View) -> Checked {
     let broken = |why| {
         Err(Broken {
@@ -30,7 +30,8 @@ pub(super) fn check(before: &View, now: &View) -> Checked {
             ))
         }
         Ok(_) => Ok(()),
-        // A snapshot may not reach back that far: then the objects tell.
+        // After a snapshot, the history may not reach back that far. Compare the objects' revisions
+        // instead.
         Err(_) => objects(before, now),
     }
 }
@@ -56,7 +57,7 @@ fn objects(before: &View, now: &View) -> Checked {
     Ok(())
 }
 
-/// The difference between two states of one revision.
+/// Describes a difference between two states at the same revision.
 fn difference(before: &View, now: &View) -> String {
     let mut found = Vec::new();
     for resource in before.resources().into_iter().chain(now.resources()) {

@@ -1,5 +1,5 @@
-//! Members agree: at most one leads in a term, equal places of two logs hold the same, and equal
-//! revisions are equal states.
+//! Members agree: each term has at most one leader, log entries with the same index and term are
+//! identical, and equal revisions have equal states.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +19,7 @@ type Hash = [u8; 32];
 #[derive(Debug, Default)]
 pub(crate) struct Agreement {
     leaders: BTreeMap<u64, MemberId>,
-    /// By index and term: the entry's hash, and the term before it where that was seen.
+    /// For each index and term, the entry's hash and, if observed, the previous entry's term.
     log: BTreeMap<(u64, u64), (Hash, Option<u64>)>,
     changes: BTreeMap<Revision, Hash>,
     states: BTreeMap<Revision, Hash>,
@@ -31,7 +31,7 @@ impl Agreement {
         self.leaders.len()
     }
 
-    /// A member leads in a term.
+    /// Records that a member is the leader of a term.
     pub(crate) fn leads(&mut self, member: MemberId, term: u64) -> Checked {
         let other = *self.leaders.entry(term).or_insert(member);
         if other == member {
@@ -44,7 +44,7 @@ impl Agreement {
         })
     }
 
-    /// A member hands entries to its disk.
+    /// Checks the entries that a member writes to its disk.
     pub(crate) fn appended(&mut self, member: MemberId, entries: &[LogEntry]) -> Checked {
         let mut before: Option<u64> = None;
         for entry in entries {
@@ -73,7 +73,7 @@ impl Agreement {
         Ok(())
     }
 
-    /// A member's state moved on by these changes, in the order of revisions.
+    /// Checks the changes that a member has applied, which are in revision order.
     pub(crate) fn changed(&mut self, member: MemberId, view: &View, changes: &[Change]) -> Checked {
         let broken = |revision: Revision| {
             let why = format!("revision {revision} is another one on member {}", member.0);
@@ -84,6 +84,7 @@ impl Agreement {
         };
         for group in changes.chunk_by(|a, b| a.revision == b.revision) {
             let mut each: Vec<Hash> = group.iter().map(hash_of).collect();
+            // Sort, so that the hash does not depend on the order of changes within a revision.
             each.sort_unstable();
             let hash: Hash = Sha256::digest(each.concat()).into();
             if *self.changes.entry(group[0].revision).or_insert(hash) != hash {

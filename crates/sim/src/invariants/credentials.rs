@@ -1,4 +1,4 @@
-//! The promises about credentials, join tokens and settings.
+//! The invariants of credentials, join tokens and settings.
 //!
 //! The checks read the stored objects themselves. If they asked the engine whether something is
 //! revoked, they would share its mistakes.
@@ -35,7 +35,7 @@ pub(crate) struct Ledger {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 pub(crate) struct ClusterKeys {
     pub(crate) generation: u64,
-    /// Tells the keys of two concurrent replacements apart.
+    /// Distinguishes the keys of two concurrent replacements.
     pub(crate) ca: String,
 }
 
@@ -63,22 +63,22 @@ pub(crate) struct IssuedToken {
     /// `None` for a token without a limit.
     pub(crate) uses: Option<u64>,
     pub(crate) maker: MemberId,
-    /// The generation of its maker's keys.
+    /// The key generation of the token's creator.
     pub(crate) generation: u64,
 }
 
 /// A machine that was told to join.
 #[derive(Debug)]
 pub(crate) struct Machine {
-    /// Its public key.
+    /// The machine's public key.
     pub(crate) key: String,
-    /// The index of its token in the ledger.
+    /// The index of the machine's token in the ledger.
     pub(crate) token: usize,
     pub(crate) is_worker: bool,
     pub(crate) join: Join,
 }
 
-/// What a machine knows about its join. It may be listed without knowing it.
+/// A join's state as the machine sees it. The machine may be listed without knowing it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Join {
     Trying,
@@ -125,7 +125,7 @@ impl Ledger {
 }
 
 impl IssuedCredential {
-    /// Whether the state of a view has revoked it.
+    /// Whether this credential is revoked in a view.
     fn is_revoked_in(&self, view: &View) -> bool {
         if key_generation(view) > self.keys.generation {
             return true;
@@ -141,7 +141,7 @@ impl IssuedCredential {
 }
 
 impl Machine {
-    /// Its entry in the member list, unless it was removed.
+    /// Returns the machine's entry in the member list, unless it was removed.
     pub(crate) fn record_in(&self, view: &View) -> Option<MemberRecord> {
         MemberRecord::all(view)
             .into_iter()

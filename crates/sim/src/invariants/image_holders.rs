@@ -11,7 +11,7 @@ use super::image_versions::retired_by;
 use super::{Broken, Checked};
 use crate::data_directory::DataDirectories;
 
-/// By the image's name and then the node's: the checksums of the versions that the node has stored.
+/// The checksums of the versions that each node has stored, by image name and then node name.
 #[derive(Debug, Default)]
 pub(crate) struct ImageHolders(BTreeMap<String, BTreeMap<String, BTreeSet<String>>>);
 
@@ -22,14 +22,14 @@ impl ImageHolders {
         checksums.insert(version.checksum.clone());
     }
 
-    /// A user has replaced or removed the image on this node.
+    /// Records that a user has replaced or removed the image on this node.
     pub(crate) fn released(&mut self, node: &str, name: &str) {
         if let Some(nodes) = self.0.get_mut(name) {
             nodes.remove(node);
         }
     }
 
-    /// Takes a change of the list. The nodes may discard a version that has left it.
+    /// Handles a change to the list. Nodes may discard a version that is no longer listed.
     pub(crate) fn changed(&mut self, change: &Change) {
         let Some(ClusterImage { version, .. }) = retired_by(change) else {
             return;

@@ -61,7 +61,7 @@ impl ImageVersions {
     }
 }
 
-/// The old entry, if a change takes its version out of the list.
+/// Returns the old entry if a change removes its version from the list.
 pub(crate) fn retired_by(change: &Change) -> Option<ClusterImage> {
     let old = listed(change.old.as_ref())?;
     let new = listed(change.new.as_ref());

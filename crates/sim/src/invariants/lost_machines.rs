@@ -15,7 +15,7 @@ use crate::render;
 /// The number of running containers on each machine that still belongs to the cluster, by name.
 pub(crate) type Containers = BTreeMap<String, usize>;
 
-/// No Node and no pod belongs to any other machine.
+/// Checks that no Node or pod belongs to any other machine.
 pub(crate) fn check_gone(view: &View, machines: &Containers) -> Checked {
     let is_lost = |node: &str| !node.is_empty() && !machines.contains_key(node);
     let mut nodes = view.list(&NODES, None);
@@ -31,8 +31,8 @@ pub(crate) fn check_gone(view: &View, machines: &Containers) -> Checked {
     })
 }
 
-/// Every workload has its ready pods, and the runtimes confirm that. Each pod must have one
-/// container.
+/// Checks that every workload has its ready pods, and that the runtimes agree. Each pod must have
+/// one container.
 pub(crate) fn check_workloads_run(view: &View, machines: &Containers) -> Checked {
     let broken = |why| {
         Err(Broken {

@@ -1,8 +1,8 @@
-//! A minority never stops a majority: a machine exits only if an administrator has removed it. The
-//! word of a recovered member, which considers all others removed, is not enough.
+//! A minority never stops a majority: a machine exits only if an administrator has removed it. A
+//! claim by a recovered member, which considers all others removed, is not enough.
 //!
-//! The swarm checks the rest with its usual means. The majority's registers stay linearizable, and
-//! every member of it takes writes once it is healed.
+//! The swarm's usual checks cover the rest. The majority's registers stay linearizable, and each of
+//! its members accepts writes once it is healed.
 
 use std::collections::BTreeSet;
 
@@ -17,17 +17,17 @@ pub(crate) struct Exits {
 }
 
 impl Exits {
-    /// An administrator asks for the removal of a member.
+    /// Records that an administrator has asked to remove a member.
     pub(crate) fn allow(&mut self, id: MemberId) {
         self.allowed.insert(id);
     }
 
-    /// A restore gives an id to a new machine.
+    /// Records that a restore has given an ID to a new machine.
     pub(crate) fn reuse(&mut self, id: MemberId) {
         self.allowed.remove(&id);
     }
 
-    /// A machine exits, because it believes that it was removed.
+    /// Checks a machine that exits because it believes that it was removed.
     pub(crate) fn check(&self, id: MemberId) -> Checked {
         if self.allowed.contains(&id) {
             return Ok(());

@@ -1,5 +1,5 @@
-//! A container has at most one running instance and a pod one node, across all restarts and
-//! crashes.
+//! A container has at most one running instance, and a pod runs on at most one node, across all
+//! restarts and crashes.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use coracle_store::Change;
 
 use super::{Broken, Checked};
 
-/// The instances that run: by pod and container, on which node.
+/// The node and instance number of each running container, by pod and container name.
 #[derive(Debug, Default)]
 pub(super) struct OneInstance {
     running: BTreeMap<(Uid, String), (String, u32)>,
@@ -66,7 +66,7 @@ impl OneInstance {
     }
 }
 
-/// A pod that has a node keeps it.
+/// Checks that a bound pod never changes its node.
 pub(super) fn changed(changes: &[Change]) -> Checked {
     for change in changes {
         let (Some(old), Some(new)) = (&change.old, &change.new) else {

@@ -1,4 +1,4 @@
-//! At convergence no object is left whose owners are gone.
+//! At convergence, no object remains whose owners are all gone.
 
 use coracle_store::View;
 

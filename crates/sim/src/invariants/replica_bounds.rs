@@ -1,5 +1,4 @@
-//! A ReplicaSet never has more pods than it was asked for, not even after a crash in the middle of
-//! making them.
+//! A ReplicaSet never has more pods than desired, even after a crash while it was creating them.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,10 +13,10 @@ use super::{Broken, Checked};
 /// How long an earlier replica count still applies, because its actions may be in flight.
 const ON_ITS_WAY: Duration = Duration::from_secs(1);
 
-/// The replicas that ReplicaSets were asked for.
+/// The desired replica counts of ReplicaSets.
 #[derive(Debug, Default)]
 pub(super) struct ReplicaBounds {
-    /// By uid: the number, and larger ones from before with the time at which they no longer count.
+    /// By UID: the current count, and earlier higher counts with their expiry times.
     wanted: BTreeMap<Uid, Wanted>,
 }
 
@@ -56,7 +55,7 @@ impl ReplicaBounds {
         wanted.now = replicas;
     }
 
-    /// Looks at a new pod's ReplicaSet.
+    /// Checks the ReplicaSet of a new pod.
     fn check(&self, at: Instant, view: &View, pod: &Object) -> Checked {
         let Some(owner) = pod
             .metadata()
@@ -100,7 +99,7 @@ fn replicas_of(set: &Object) -> u64 {
     set.value(None)["spec"]["replicas"].as_u64().unwrap_or(1)
 }
 
-/// Whether it is a pod that runs or will.
+/// Whether an object is a pod that is running or will run.
 pub(super) fn is_active(pod: &Object) -> bool {
     let ended = coracle_api::workload::pod::is_terminal(pod.attribute("status.phase"));
     pod.key().resource == PODS && pod.metadata().deletion_timestamp.is_none() && !ended

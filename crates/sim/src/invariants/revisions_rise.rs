@@ -1,5 +1,5 @@
-//! Revisions strictly rise: a view is never older than the one before, and every change has a
-//! revision of its own time.
+//! Revisions strictly increase: each view is newer than the previous one, and every change has a
+//! revision between the two.
 
 use coracle_api::Revision;
 use coracle_store::{Change, View};

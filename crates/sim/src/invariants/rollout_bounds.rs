@@ -18,22 +18,21 @@ use super::replica_bounds::is_active;
 use super::serving::Serving;
 use super::{Broken, Checked};
 
-/// The least time that a failure excuses missing pods. Decisions from before the failure may be in
-/// flight.
+/// The minimum time for which a failure excuses missing pods. Decisions from before the failure may
+/// still be in flight.
 const ON_ITS_WAY: Duration = Duration::from_secs(10);
 
-/// The state of the check.
 #[derive(Debug, Default)]
 pub(crate) struct RolloutBounds {
-    /// Whether the bounds apply now, because no client changes replica counts.
+    /// Whether the limits currently apply, which requires that no client changes replica counts.
     pub(crate) hold: bool,
-    /// By Deployment: when each of its ready pods lost its containers with its node, unless that
-    /// was made up for.
+    /// For each Deployment, the ready pods that were lost with their node and not yet made up for,
+    /// and when.
     lost: BTreeMap<Uid, BTreeMap<Uid, Timestamp>>,
 }
 
 impl RolloutBounds {
-    /// Looks at every Deployment when a pod or one of its owners changed.
+    /// Checks every Deployment if a pod or one of its owners has changed.
     pub(super) fn changed(
         &mut self,
         now: Now,
@@ -52,7 +51,7 @@ impl RolloutBounds {
         }
     }
 
-    /// Looks at every Deployment.
+    /// Checks every Deployment.
     pub(super) fn check(&mut self, now: Now, view: &View, serving: &Serving) -> Checked {
         if !self.hold {
             return Ok(());
@@ -61,7 +60,7 @@ impl RolloutBounds {
             .try_for_each(|deployment| self.one(now.wall, view, serving, deployment))
     }
 
-    /// A node's containers end with it.
+    /// Records the ready pods that are lost with a node.
     pub(super) fn node_lost(&mut self, now: Now, node: &str, view: &View, serving: &Serving) {
         let owner = |object: &Object| {
             object
@@ -104,7 +103,7 @@ impl RolloutBounds {
         let replicas = spec["replicas"].as_u64().unwrap_or(1);
         let surge = share(&rolling["maxSurge"], replicas, u64::div_ceil);
         let unavailable = share(&rolling["maxUnavailable"], replicas, |a, b| a / b);
-        // Both cannot be nothing, or it would never roll.
+        // Both cannot be zero, or the rollout could never make progress.
         let unavailable = if surge == 0 {
             unavailable.max(1)
         } else {
@@ -117,8 +116,8 @@ impl RolloutBounds {
         let pods = sets
             .flat_map(|set| view.owned_by(set))
             .filter(|pod| is_active(pod));
-        // Each with whether it is available; the API counts from the second in which a pod became
-        // ready.
+        // Find out which pods are available. The API counts from the start of the second in which a
+        // pod became ready.
         let pods: BTreeMap<Option<&Uid>, bool> = pods
             .map(|pod| {
                 let since = serving.ready_since(now, pod);
@@ -152,8 +151,8 @@ impl RolloutBounds {
             .filter(is_over)
             .map(|(pod, _)| pod.clone())
             .collect();
-        // Recovered pods go first. If one stayed in place of a deleted pod, its next loss would not
-        // count.
+        // Drop recovered pods first. If one stayed in place of a deleted pod, its next loss would
+        // not count.
         over.sort_by_key(|pod| !pods.contains_key(&Some(pod)));
         over.truncate(lost.len() - missing);
         lost.retain(|pod, _| !over.contains(pod));
@@ -161,7 +160,7 @@ impl RolloutBounds {
     }
 }
 
-/// A number or a percentage.
+/// Resolves an absolute number or a percentage of `of`.
 fn share(value: &Value, of: u64, divide: impl Fn(u64, u64) -> u64) -> u64 {
     let percent = value
         .as_str()

@@ -1,5 +1,5 @@
-//! Which pods serve, as the runtimes of their nodes have it. Statuses say the same, or they are
-//! wrong.
+//! Tracks which pods are serving, according to their nodes' runtimes. This is the ground truth for
+//! pod statuses.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -25,12 +25,12 @@ struct Running {
     node: String,
     instance: u32,
     started: Timestamp,
-    /// Since when it listens: its readiness probe succeeds from then on.
+    /// When the container started to listen, after which its readiness probe succeeds.
     listens: Option<Timestamp>,
 }
 
 impl Serving {
-    /// Takes an event of a node's runtime, and returns whether a container may have ended.
+    /// Handles an event from a node's runtime, and returns whether a container may have exited.
     pub(super) fn runtime(&mut self, now: Timestamp, node: &str, event: &RuntimeEvent) -> bool {
         match event {
             RuntimeEvent::ContainerStarted { id, result: Ok(()) } => {
@@ -71,12 +71,12 @@ impl Serving {
         false
     }
 
-    /// A node's containers ended with it.
+    /// Forgets the containers of a node that has died.
     pub(super) fn node_lost(&mut self, node: &str) {
         self.running.retain(|_, running| running.node != node);
     }
 
-    /// Since when every container of a pod is ready that counts, if it is.
+    /// Returns since when all of a pod's main and sidecar containers have been ready, if they are.
     pub(super) fn ready_since(&self, now: Timestamp, pod: &Object) -> Option<Timestamp> {
         let uid = pod.metadata().uid.as_ref()?;
         let pod = pod.value(None);

@@ -1,5 +1,5 @@
-//! No volume is without a complete copy: the directory on the volume's node has every record that a
-//! container wrote, on whichever node. Only a loss of power may take records that were not synced.
+//! Every volume has a complete copy: the directory on the volume's node has every record that a
+//! container wrote, on any node. Only unsynced records may be lost, and only in a power failure.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use coracle_store::View;
 use super::{Broken, Checked};
 use crate::data_directory::{DataDirectories, DataDirectory, Directory};
 
-/// What the containers wrote, by the volume's name.
+/// The records that containers wrote, by volume name.
 #[derive(Debug, Default)]
 pub(crate) struct VolumeCopies(BTreeMap<String, Written>);
 

@@ -1,5 +1,5 @@
-//! No container writes to a copy that will be discarded: it writes only to the directory that is
-//! the volume now.
+//! No container writes to a copy that will be discarded. It writes only to the volume's current
+//! directory.
 
 use coracle_store::View;
 

@@ -10,14 +10,14 @@ use serde_json::Value;
 
 use super::{Broken, Checked};
 
-/// A change as a watch tells of it.
+/// A change, as a watch reports it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Fact {
     revision: Revision,
     kind: &'static str,
     namespace: String,
     name: String,
-    /// No later than when it happened.
+    /// A lower bound on when the change happened.
     at: Timestamp,
 }
 
@@ -26,13 +26,13 @@ struct Fact {
 pub(crate) struct Topic {
     pub(crate) resource: GroupResource,
     pub(crate) namespace: Option<String>,
-    /// The revision from which on every change is noted.
+    /// The revision from which every change is recorded.
     since: Revision,
-    /// Some changes up to here were gone before they could be seen.
+    /// Some changes up to this revision left the window before they could be recorded.
     unseen: Revision,
     facts: Vec<Fact>,
-    /// The changes in other namespaces. A resource has one window, as in Kubernetes, so they also
-    /// end a watch.
+    /// The changes in other namespaces. A resource has one window, as in Kubernetes, so these can
+    /// also expire a watch.
     elsewhere: Vec<(Revision, Timestamp)>,
 }
 
@@ -41,7 +41,7 @@ pub(crate) struct Topic {
 pub(crate) struct Cursor {
     /// The revision of the last list, event or bookmark.
     pub(crate) position: Revision,
-    /// The next change.
+    /// The index of the next expected change.
     next: usize,
 }
 
@@ -71,7 +71,7 @@ impl Topic {
         }
     }
 
-    /// Notes the changes after a view whose last entry was made at a time.
+    /// Records the changes that follow a view whose last entry has the time `before`.
     pub(crate) fn changed(&mut self, before: Timestamp, changes: &[Change]) {
         for change in changes {
             let Some(object) = change
@@ -105,22 +105,23 @@ impl Topic {
         }
     }
 
-    /// Some changes up to a revision were gone before they could be seen.
+    /// Notes that some changes up to a revision left the window before they could be recorded.
     pub(crate) fn missed(&mut self, unseen: Revision) {
         self.unseen = unseen;
     }
 
-    /// Everything before a revision may be forgotten: the cluster was restored from a backup.
+    /// Allows everything before a revision to be forgotten, because the cluster was restored from a
+    /// backup.
     pub(crate) fn begins_again(&mut self, since: Revision) {
         self.since = since;
     }
 
-    /// How many changes there were up to now.
+    /// The number of changes so far.
     pub(crate) fn len(&self) -> usize {
         self.facts.len()
     }
 
-    /// A list was answered: it is the state at its revision.
+    /// Checks that a list response matches the state at its revision.
     pub(crate) fn listed(&self, cursor: &mut Cursor, list: &Value, now: &View) -> Checked {
         let Some(revision) = revision(&list["metadata"]) else {
             return broken("a list has no revision".into());
@@ -159,12 +160,13 @@ impl Topic {
         Ok(())
     }
 
-    /// A frame arrived.
+    /// Checks that a watch frame is the next expected change.
     pub(crate) fn heard(&self, cursor: &mut Cursor, frame: &Value) -> Checked {
         let metadata = &frame["object"]["metadata"];
         let (kind, Some(revision)) = (text(&frame["type"]), revision(metadata)) else {
             return broken(format!("a frame has no revision: {frame}"));
         };
+        // The recorded history has a gap here, so this frame cannot be checked.
         if cursor.position < self.unseen {
             cursor.position = cursor.position.max(revision);
             cursor.next = self
@@ -207,7 +209,8 @@ impl Topic {
         Ok(())
     }
 
-    /// A client was told that its revision is too old. `now`: the time of the newest entry.
+    /// Checks that a client was rightly told that its revision is too old. `now` is the time of the
+    /// newest entry.
     pub(crate) fn expired(&self, cursor: Cursor, window: Duration, now: Timestamp) -> Checked {
         match self.facts.get(cursor.next) {
             _ if cursor.position < self.since.max(self.unseen) => Ok(()),

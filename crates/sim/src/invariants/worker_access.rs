@@ -1,7 +1,7 @@
 //! A worker sees and writes only what it may, and all that it needs.
 //!
-//! These checks look at the bytes of objects and answers. They share no code with the feed and the
-//! restriction that they judge.
+//! These checks inspect the bytes of objects and responses. They share no code with the feed and
+//! the restrictions that they verify.
 
 use std::sync::Arc;
 
@@ -15,9 +15,9 @@ use super::{Broken, Checked};
 /// Why a worker sends a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Intent {
-    /// Its node's agent needs the write.
+    /// The node's agent needs the write.
     Honest,
-    /// An attacker wants what no worker may do.
+    /// An attacker attempts something that no worker may do.
     Hostile,
     /// The worker's removal was committed before it sent the write.
     Removed,
@@ -90,7 +90,7 @@ fn text(object: &Object) -> &str {
     std::str::from_utf8(object.body()).expect("an object is JSON")
 }
 
-/// Checks a member's answer to a write of a current or former worker.
+/// Checks a member's response to a write by a current or former worker.
 pub(crate) fn check_write(
     node: &str,
     request: &str,

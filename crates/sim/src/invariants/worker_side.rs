@@ -1,5 +1,5 @@
 //! A worker follows the right side of a recovery. It leaves its cluster only after a long silence,
-//! and never for a recovered member that it has seen beside a majority of its own cluster.
+//! and never for a recovered member that it saw while its own cluster still had a majority.
 //!
 //! The swarm checks the other direction: after a real loss, every worker follows the survivor.
 
@@ -18,7 +18,7 @@ const SILENCE_MIN: Duration = Duration::from_secs(20);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Incarnation(pub(crate) u32);
 
-/// What one worker has been shown, across its restarts.
+/// One worker's observations, across its restarts.
 #[derive(Debug)]
 pub(crate) struct WorkerSide {
     node: String,
@@ -44,7 +44,8 @@ impl WorkerSide {
         self.incarnation
     }
 
-    /// The worker opens a stream to a member of `chosen`, while members of `connected` answer.
+    /// Checks a worker that opens a stream to a member of `chosen` while members of `connected` are
+    /// reachable.
     pub(crate) fn chose(
         &self,
         now: Instant,
@@ -68,7 +69,7 @@ impl WorkerSide {
         })
     }
 
-    /// A batch arrives, which proves that the sender's cluster has a majority.
+    /// Records a batch, which proves that the sender's cluster has a majority.
     pub(crate) fn received(&mut self, now: Instant, from: Incarnation, connected: &[Incarnation]) {
         self.incarnation = from;
         self.heard = now;

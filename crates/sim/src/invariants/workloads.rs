@@ -1,8 +1,8 @@
 //! The invariants of StatefulSets, Jobs, CronJobs, DaemonSets, budgets, quotas and finalizers.
 //!
-//! They hold only for well-behaved clients, so a run turns them on. Such a client forces no
-//! deletion, and deletes no Node and no claim. It creates no pod for a controller, lowers no quota,
-//! and changes no bound of a Job or a budget.
+//! They hold only for well-behaved clients, so a run must opt in. Such a client forces no deletion,
+//! and deletes no Node or claim. It creates no pod for a controller, lowers no quota, and changes
+//! no limit of a Job or a budget.
 
 mod at_rest;
 mod budgets;
@@ -24,19 +24,18 @@ use crate::{Class, Totals};
 
 pub(crate) use at_rest::unfinished;
 
-/// The state of the checks.
 #[derive(Debug, Default)]
 pub(crate) struct Workloads {
     ordinals: ordinals::Ordinals,
     creations: creations::Creations,
     claims: claims::Claims,
     budgets: budgets::Budgets,
-    /// The counts of the changes that the checks have judged.
+    /// Counts the changes that were checked, by class.
     pub(crate) totals: Totals,
 }
 
 impl Workloads {
-    /// The state changed.
+    /// Checks the invariants after a change to the store.
     pub(super) fn changed(
         &mut self,
         view: &View,
@@ -59,13 +58,14 @@ impl Workloads {
         self.budgets.changed(view, changes)
     }
 
-    /// Takes an event of a node's runtime.
+    /// Checks an event from a node's runtime.
     pub(super) fn runtime(&self, event: &RuntimeEvent, running: &OneInstance) -> Checked {
         self.ordinals.runtime(event, running)
     }
 }
 
-/// An object with finalizers never goes at once: their owners must see that it is terminating.
+/// Checks that an object with finalizers is never deleted immediately. The finalizers' owners must
+/// first see it terminating.
 fn finalizers_hold(change: &Change) -> Checked {
     let (Some(old), None) = (&change.old, &change.new) else {
         return Ok(());

@@ -1,8 +1,8 @@
 //! The administration of a cluster under faults: credentials, keys, join tokens, joins and
 //! settings.
 //!
-//! Operations come in bursts through different members, so that they conflict. Every revocation is
-//! raced by the holder of what it revokes.
+//! Operations come in bursts through different members, so that they conflict. The holder of a
+//! credential always races its revocation.
 
 use std::time::Duration;
 
@@ -21,8 +21,8 @@ use crate::{MemberId, Mutation, Wants, Who};
 /// The salts that separate the draws of this module from all others.
 const PLAN_DRAWS: u64 = 0x6b65_7973;
 const RUN_DRAWS: u64 = 0x61_646d_696e;
-/// The most operations of a burst, and the longest gap between two. A write needs a few
-/// milliseconds in a good network.
+/// The maximum number of operations in a burst, and the maximum gap between two. A write takes a
+/// few milliseconds on a good network.
 const BURST_MAX: u64 = 3;
 const GAP_MAX: Duration = Duration::from_millis(8);
 /// How many writes race a revocation, and the scales of their delays. A revocation takes between
@@ -35,7 +35,8 @@ const RACE_DELAYS: [Duration; 3] = [
 ];
 /// How many of the newest credentials and tokens are in use.
 const IN_USE: usize = 3;
-/// The most machines that join as workers. They only enter the member list, and never start.
+/// The maximum number of machines that join as workers. They only enter the member list, and never
+/// start.
 const WORKERS_MAX: usize = 8;
 const USERS: [&str; 3] = ["ada", "bob", "cy"];
 /// Settings whose value can grow by a few hundred without any effect on a run, with their lowest
@@ -59,7 +60,7 @@ enum Operation {
     ChangeSetting,
 }
 
-/// The operations, each as often as it should happen in comparison with the others.
+/// The operations to draw from. Repeating an entry makes it more frequent.
 const OPERATIONS: [Operation; 12] = [
     Operation::RevokeUser,
     Operation::RevokeUser,
@@ -81,7 +82,7 @@ pub(super) fn drawn_interval(seed: u64) -> Option<Duration> {
     (rng.below(2) == 0).then(|| Duration::from_millis(500 + rng.below(1_000)))
 }
 
-/// The same in a plan that looks for a mutation.
+/// The interval between bursts in a plan that targets a mutation.
 pub(super) fn interval_against(mutation: Mutation) -> Option<Duration> {
     let needs_administration = matches!(
         mutation,
@@ -101,7 +102,7 @@ pub(super) struct Administrators {
     rng: Rng,
     /// When the next burst begins.
     due: Duration,
-    /// How many settings were changed. It makes every value a new one.
+    /// The number of setting changes so far, which makes every value unique.
     changes: u64,
 }
 
@@ -119,7 +120,7 @@ impl Administrators {
         among.get(index as usize).cloned()
     }
 
-    /// One of the last indexes of a list of this length.
+    /// Draws one of the last few indexes of a list of this length.
     fn recent(&mut self, length: usize) -> Option<usize> {
         let age = self.rng.below(length.min(IN_USE) as u64);
         length.checked_sub(1 + age as usize)
@@ -191,7 +192,7 @@ impl Run<'_> {
         }
     }
 
-    /// Any running member, after a short gap. `None` while all are down.
+    /// Waits for a short gap and picks any running member. Returns `None` while all are down.
     fn next_process(&mut self) -> Option<Process> {
         let gap = self.admins.up_to(GAP_MAX);
         self.c.run_for(gap);
@@ -316,7 +317,8 @@ impl Run<'_> {
         Some(())
     }
 
-    /// A machine repeats its join, or a new one tries with a recent token. Returns whether any did.
+    /// Has a machine repeat its join, or a new one join with a recent token. Returns whether any
+    /// did.
     pub(super) fn join_with_token(&mut self) -> bool {
         let ledger = self.c.world.ledger();
         let trying: Vec<usize> = (0..ledger.machines.len())
@@ -380,8 +382,8 @@ impl Run<'_> {
         }
     }
 
-    /// In a healed cluster, every full member that was listed without learning of it joins again
-    /// with a new token. It must get the same id.
+    /// Finishes interrupted joins in a healed cluster. Every full member that was listed without
+    /// learning of it joins again with a new token, and must get the same ID.
     pub(super) fn finish_joins(&mut self) {
         for machine in 0..self.c.world.ledger().machines.len() {
             let until = self.c.elapsed() + SETTLE_MAX;
@@ -418,8 +420,8 @@ impl Run<'_> {
         Some(())
     }
 
-    /// In a healed cluster, all members come to have the same keys, and to accept each other's
-    /// admin tokens.
+    /// Checks that all members of a healed cluster eventually have the same keys and accept each
+    /// other's admin tokens.
     pub(super) fn check_keys_spread(&mut self) {
         if self.plan.admin_every.is_none() {
             return;

@@ -1,8 +1,8 @@
 //! The disaster drill: a cluster of machines and workers loses machines, its majority or
 //! everything, and an administrator removes, recovers and restores as the documentation says.
 //!
-//! A drill has a cluster of its own. Its operations lose writes and delete pods by force, which
-//! the invariants of the other phases forbid. It meets the same faults and the same clients.
+//! A drill has its own cluster, because its operations lose writes and force-delete pods, which the
+//! other phases' invariants forbid. It uses the same faults and the same clients.
 
 mod load;
 
@@ -18,22 +18,22 @@ use crate::{Class, MemberId, Side, Wants, Who};
 
 /// The salt that separates a drill's draws from all others.
 const DRAWS: u64 = 0x64_7269_6c6c;
-/// The full members at the start of every disaster.
+/// The number of full members at the start of every disaster.
 const MEMBERS: usize = 3;
-/// How long faults strike before a disaster or after it, at most.
+/// The maximum duration of the faults before or after a disaster.
 const FAULTS_MAX: Duration = Duration::from_secs(20);
-/// How long an administrator needs before a recovery or a restore. Every client has given up by
-/// then, so no old request ends in the new history.
+/// How long an administrator takes before a recovery or a restore. Every client has given up by
+/// then, so no old request completes in the new history.
 const DOWNTIME: Duration = Duration::from_secs(15);
 /// An outage after which a worker would consider another incarnation.
 const LONG_OUTAGE: Duration = Duration::from_secs(30);
-/// How long a healed cluster has for a change of its machines.
+/// How long a healed cluster may take to complete a change of its machines.
 const CHANGE_MAX: Duration = Duration::from_mins(1);
-/// How long its workloads have. Back-offs, and the jumps of the members' clocks, fit in.
+/// How long its workloads may take to recover, allowing for backoffs and clock jumps.
 const WORKLOADS_MAX: Duration = Duration::from_mins(20);
 
-/// The faults of the plan that also strike in a drill. Those of nodes hit the workers. The drill
-/// does its own joins and removals.
+/// The faults that also apply in a drill. Node faults hit the workers. The drill does its own joins
+/// and removals.
 const FAULTS: [Fault; 22] = [
     Fault::Crash,
     Fault::CrashWhileWriting,
@@ -59,7 +59,7 @@ const FAULTS: [Fault; 22] = [
     Fault::Flap,
 ];
 
-/// What happens to the cluster, and what its administrator does about it.
+/// A disaster and the administrator's response to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Disaster {
     /// A member or a worker is removed, dead or alive.
@@ -276,7 +276,8 @@ impl Run<'_> {
         self.c.run_for(DOWNTIME);
     }
 
-    /// The first member of a new incarnation has the old data, takes writes, and gets the workers.
+    /// Checks that the first member of a new incarnation has the old data, accepts writes, and gets
+    /// the workers.
     fn check_new_incarnation(&mut self, member: MemberId, marker: u64) {
         if self.coin() {
             // A crash in the first moments must not leave a Node behind.
@@ -297,7 +298,7 @@ impl Run<'_> {
     }
 }
 
-// What all disasters share.
+// Helpers shared by all disasters.
 impl Run<'_> {
     fn coin(&mut self) -> bool {
         self.rng.below(2) == 0
@@ -340,7 +341,8 @@ impl Run<'_> {
         self.c.run_for(Duration::from_secs(3));
     }
 
-    /// Only the current machines have Nodes and pods, and all workloads run on them.
+    /// Checks that only the current machines have Nodes and pods, and that all workloads run on
+    /// them.
     fn check_cluster_is_whole(&mut self) {
         self.wait_for_workers();
         self.eventually(CHANGE_MAX, lost_machines::check_gone);

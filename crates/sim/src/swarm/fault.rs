@@ -5,22 +5,22 @@ use std::time::Duration;
 use super::{Run, plan};
 use crate::{Class, MemberId, Side, Wants};
 
-/// How many members a run has at most, those that went among them, and how many are left when
-/// others go.
+/// The maximum number of members in a run, including removed ones, and the minimum that removals
+/// must leave.
 pub(super) const MEMBERS_MAX: usize = 7;
 pub(super) const MEMBERS_MIN: usize = 3;
-/// How many events a crash waits for a write at most.
+/// The maximum number of events that a crash waits for a write.
 const WRITE_WAIT_EVENTS: u64 = 300;
 
-/// How often a member restarts in a row, and how many events each of its starts lasts at most.
+/// How many times a member restarts in a row, and the maximum number of events between restarts.
 const FLAPS: usize = 6;
 const VOTE_WAIT_EVENTS: u64 = 1_000;
-/// How many events a leader's controllers have to begin something.
+/// How many events a leader's controllers get to start some work.
 const WORK_WAIT_EVENTS: u64 = 400;
 /// How many reads a single member gets while it starts, each after at most two events.
 const START_READS: usize = 8;
 
-/// A kind of fault, or the end of one.
+/// A kind of fault or repair.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fault {
     Crash,
@@ -46,16 +46,16 @@ pub(super) enum Fault {
     RestartAgent,
     CutNode,
     HealNode,
-    /// A machine goes as a whole: the member and the node on it.
+    /// A whole machine loses power, with its member and its node.
     LosePower,
-    /// The leader and the one follower that hears it lose their power, and that one comes back.
+    /// The leader and the only follower that it can reach lose power, and that follower comes back.
     LoseMajority,
-    /// A member restarts again and again just after it has voted, while the others do not hear each
-    /// other.
+    /// A member restarts repeatedly just after it has voted, while the others are partitioned from
+    /// each other.
     Flap,
     /// A leader is cut off while its controllers have actions in flight.
     CutWorkingLeader,
-    /// The wall clock of all members and nodes jumps, forwards or backwards.
+    /// The wall clock of all members and nodes jumps forward or backward.
     WallClockJump,
 }
 
@@ -90,7 +90,7 @@ impl Fault {
         Self::CutWorkingLeader,
     ];
 
-    /// Whether it breaks something rather than mend it.
+    /// Whether this is a fault rather than a repair.
     pub(super) fn hurts(self) -> bool {
         !matches!(
             self,
@@ -98,7 +98,7 @@ impl Fault {
         )
     }
 
-    /// Whether it concerns the network between members, or their number.
+    /// Whether this fault involves the network between members, or their number.
     fn needs_peers(self) -> bool {
         let cuts = matches!(
             self,
@@ -110,7 +110,7 @@ impl Fault {
         )
     }
 
-    /// Does it, if it is possible now.
+    /// Injects the fault. Returns `false` if it is not possible right now.
     pub(super) fn strike(self, run: &mut Run<'_>) -> bool {
         match self {
             _ if self.needs_peers() && run.plan.members == 1 => false,
@@ -177,7 +177,7 @@ impl Run<'_> {
         true
     }
 
-    /// Strikes one running member, if at least `least` run.
+    /// Applies a fault to one running member, if at least `least` are running.
     fn with_running(&mut self, least: usize, strike: impl FnOnce(&mut Self, MemberId)) -> bool {
         let running = self.c.running_members();
         let possible = running.len() >= least;
@@ -188,7 +188,8 @@ impl Run<'_> {
         possible
     }
 
-    /// Strikes a member that may crash: the last running one of several is spared.
+    /// Applies a fault to a member that may crash. In a cluster of several, the last running one is
+    /// spared.
     fn with_victim(&mut self, strike: impl FnOnce(&mut Self, MemberId)) -> bool {
         self.with_running(self.plan.members.min(2), strike)
     }
@@ -301,6 +302,8 @@ impl Run<'_> {
             let before = term(self);
             for _ in 0..VOTE_WAIT_EVENTS {
                 self.c.advance_events(1);
+                // Crash as soon as the member has persisted a new term, which is when a forgotten
+                // vote would matter.
                 if term(self) != before && !self.c.is_writing(member) {
                     break;
                 }
@@ -327,8 +330,8 @@ impl Run<'_> {
         let events = self.rng.below(10);
         self.c.advance_events(events);
         self.c.cut(leader, Side::All);
-        // Long enough for another one to lead, and short enough for the begun actions to be still
-        // wanted.
+        // Long enough for another member to become the leader, and short enough that the actions in
+        // flight are still wanted.
         let time = self.up_to(Duration::from_millis(2_500));
         self.c.run_for(time);
         self.c.heal_member(leader);

@@ -1,5 +1,5 @@
-//! The second phase: the swarm repairs all faults, and the cluster must come right within a bounded
-//! time.
+//! The second phase: the swarm repairs all faults, and the cluster must recover within a time
+//! limit.
 
 use std::time::Duration;
 
@@ -7,15 +7,15 @@ use super::load::DEPLOYMENTS;
 use super::{Run, calm};
 use crate::{Class, MemberId, Outcome, Propagation, Side, Wants, Who};
 
-/// How long a healed quorum has until every member in it takes writes.
+/// How long a healed quorum may take until all its members accept writes.
 const QUORUM_MAX: Duration = Duration::from_mins(1);
 /// How long the group has to match the member list.
 const CHANGES_MAX: Duration = Duration::from_mins(3);
-/// How long requests are on their way at most: longer than clients wait.
+/// The maximum time that a request is in flight, which is longer than clients wait.
 const REQUEST_MAX: Duration = Duration::from_secs(15);
 
 impl Run<'_> {
-    /// All but one voter are mended, which is a majority: they take writes again.
+    /// Heals all voters but one, and checks that this majority accepts writes again.
     pub(super) fn heal_a_quorum(&mut self) {
         // Paused members resume.
         self.c.run_for(self.plan.pause_max);
@@ -41,7 +41,8 @@ impl Run<'_> {
         }
     }
 
-    /// A voter without which the others are a majority. No membership change is in progress.
+    /// Picks a voter without which the others still form a majority. Returns `None` during a
+    /// membership change.
     fn spare_voter(&mut self) -> Option<MemberId> {
         let statuses = self.c.statuses();
         let membership = statuses
@@ -97,8 +98,8 @@ impl Run<'_> {
         );
     }
 
-    /// Everything is mended: members agree, every request has an end, and every register is
-    /// linearizable.
+    /// Heals everything, and checks that the members agree, every request has completed, and every
+    /// register is linearizable.
     pub(super) fn heal_everybody(&mut self) {
         self.c.heal();
         self.c.weather(calm());
@@ -113,7 +114,7 @@ impl Run<'_> {
         }
         if self.c.totals().of(Class::WallClockJumps) > 0 {
             // As in Kubernetes, a stored time in the future delays the controller that waits for
-            // it. So the clock passes every time that it has shown.
+            // it. Move the clock past every time that it has shown.
             self.c.set_wall_clock(self.plan.jump_max);
         }
         self.c.run_for(REQUEST_MAX);
@@ -152,8 +153,8 @@ impl Run<'_> {
                 self.c.want(id, Wants::Auto);
             }
         }
-        // A real member that has heard nothing dials the others, and the handshake tells it of its
-        // removal. This network has no handshake.
+        // A real member that has heard nothing dials the others, and learns of its removal in the
+        // handshake. This network has no handshake, so stop such members here.
         for status in self
             .c
             .statuses()
@@ -190,8 +191,8 @@ impl Run<'_> {
             .all(|status| !self.removed.contains(&status.id))
     }
 
-    /// Workloads come to rest; half of them are rolled once more and keep their bounds; then they
-    /// go with all that is theirs.
+    /// Lets the Deployments converge, and in half of the runs rolls them again under their limits.
+    /// Then deletes them and checks that no dependents remain.
     pub(super) fn roll_out(&mut self) {
         if self.plan.nodes == 0 {
             return;
@@ -242,7 +243,7 @@ impl Run<'_> {
         self.c.run_until_told();
     }
 
-    /// As many containers run as there are pods wanted.
+    /// Checks that the number of running containers equals the desired number of pods.
     pub(super) fn check_containers(&mut self) {
         let deployments = self.c.list("deployments");
         let wanted: u64 = deployments

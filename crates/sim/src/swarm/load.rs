@@ -16,7 +16,7 @@ impl Run<'_> {
         format!("r{}", self.rng.below(self.plan.registers))
     }
 
-    /// A client reads, writes or deletes a register through some member.
+    /// Reads, writes or deletes a register through a random member.
     pub(super) fn operate(&mut self) {
         let members = self.c.member_ids();
         let member = self.pick(&members);
@@ -33,7 +33,7 @@ impl Run<'_> {
         }
     }
 
-    /// A user scales a Deployment up through this member.
+    /// Scales a Deployment up through this member.
     pub(super) fn scale_up(&mut self, via: MemberId, replicas: u64) {
         let name = self.pick(&DEPLOYMENTS);
         let asked = self
@@ -42,7 +42,7 @@ impl Run<'_> {
         self.tickets.extend(asked);
     }
 
-    /// Whether a ReplicaSet has not all of its pods yet.
+    /// Whether any ReplicaSet is still missing pods.
     pub(super) fn is_short_of_pods(&self) -> bool {
         let view = self.c.view();
         view.list(&REPLICA_SETS, None).any(|set| {
@@ -58,8 +58,8 @@ impl Run<'_> {
         })
     }
 
-    /// A client that may edit a Deployment tries to store an unreadable object, or one that would
-    /// take all memory.
+    /// Acts as a client with edit permission that tries to store an unreadable object, or one that
+    /// would exhaust memory.
     fn attack(&mut self, via: MemberId, name: &str) {
         let managed = |fields: Value| json!([{"manager": "m", "operation": "Update", "apiVersion": "apps/v1", "fieldsType": "FieldsV1", "fieldsV1": fields}]);
         let deep = |levels: usize| (0..levels).fold(json!({}), |value, _| json!({ "f:x": value }));
@@ -73,6 +73,7 @@ impl Run<'_> {
                 "json-patch",
                 json!([{"op": "add", "path": fields, "value": managed(deep(110))}]),
             ),
+            // Builds deep nesting out of many shallow steps.
             2 => {
                 let mut steps =
                     vec![json!({"op": "add", "path": fields, "value": managed(json!({}))})];
@@ -85,6 +86,7 @@ impl Run<'_> {
                 }
                 ("json-patch", steps.into())
             }
+            // Doubles the object's size with each step.
             _ => {
                 let labels = "/metadata/labels";
                 let begin = json!({"op": "add", "path": labels, "value": {"x": "x".repeat(1_000)}});
@@ -107,7 +109,7 @@ impl Run<'_> {
         self.attacks.push(ticket);
     }
 
-    /// Nothing that was meant to do harm was stored.
+    /// Checks that no attack was stored.
     pub(super) fn check_attacks(&self) {
         for attack in &self.attacks {
             let outcome = self.c.history().outcome(*attack);
@@ -118,7 +120,7 @@ impl Run<'_> {
         }
     }
 
-    /// A user changes a workload.
+    /// Creates, changes or deletes a Deployment.
     pub(super) fn work(&mut self) {
         if self.plan.nodes == 0 {
             return;
@@ -130,7 +132,7 @@ impl Run<'_> {
         let image = self.pick(&["v1", "v2", "v1", "v2", "crashes", "flaps"]);
         let replicas = 1 + self.rng.below(4);
         if self.c.get(&object).is_none() {
-            // Without a probe it is the node that says when a pod is ready.
+            // Without a probe, the node decides when a pod is ready.
             let probe = if self.rng.below(2) == 0 {
                 " probe=1"
             } else {

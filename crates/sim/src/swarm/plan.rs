@@ -1,4 +1,4 @@
-//! The drawn plan of a run: sizes, probabilities, and which faults it has how often.
+//! The randomly drawn plan of a run: its sizes, its probabilities and the frequency of each fault.
 
 use std::fmt;
 use std::time::Duration;
@@ -11,14 +11,14 @@ use super::storage::StoragePlan;
 use super::workloads::{WORKLOADS, Workload};
 use crate::{Mutation, Weather};
 
-/// The longest that a container runs that flaps, in microseconds: much less than it needs to become
-/// available.
+/// The longest run of a flapping container, in microseconds. This is much less than it needs to
+/// become available.
 const FLAP_MAX: u64 = 3_000_000;
 /// The salt that separates a plan's draws from its run's.
 const DRAWS: u64 = 0x706c_616e;
 /// The salt of the draws for the workloads beside Deployments.
 const WORKLOAD_DRAWS: u64 = 0x776f_726b;
-/// How often a kind of fault comes in comparison with others, at most.
+/// The maximum relative weight of a kind of fault.
 const WEIGHT_MAX: u64 = 8;
 /// The extra weight of the fault that exposes a mutation.
 const EMPHASIS: u64 = 60;
@@ -31,13 +31,13 @@ const MENDS: u64 = 6;
 pub struct Plan {
     /// The run's seed.
     pub seed: u64,
-    /// The members at the beginning. A single member stays alone.
+    /// The initial number of members. A single member stays alone.
     pub members: usize,
-    /// The nodes, which run pods.
+    /// The number of nodes that run pods.
     pub nodes: usize,
     /// How often a client begins an operation, on average.
     pub operation_every: Duration,
-    /// How often there is a fault, or the end of one, on average.
+    /// The mean interval between faults or repairs.
     pub fault_every: Duration,
     /// The interval between changes of workloads.
     pub work_every: Duration,
@@ -50,7 +50,7 @@ pub struct Plan {
     /// The disaster drill that runs first, in a cluster of its own.
     pub(super) drill: Option<Drill>,
     pub(super) registers: u64,
-    /// How many operations read, and how many delete; the others write. In thousandths.
+    /// The shares of reads and deletions among operations, in thousandths. The rest are writes.
     pub(super) reads: u64,
     pub(super) deletions: u64,
     pub(super) snapshot_after: usize,
@@ -61,20 +61,19 @@ pub struct Plan {
     pub(super) skew: Vec<Duration>,
     pub(super) ready_after: Duration,
     pub(super) stop_after: Option<Duration>,
-    /// How long a container runs that crashes, and one that flaps.
+    /// How long a crashing container and a flapping container run.
     pub(super) crash_after: Duration,
     pub(super) flap_after: Duration,
-    /// How long one that flaps runs before it listens.
+    /// How long a flapping container runs before it listens.
     pub(super) flap_listens_after: Duration,
-    /// How long pods have to be ready before they count as available while they are rolled, in
-    /// seconds.
+    /// The `minReadySeconds` of Deployments during rollouts.
     pub(super) min_ready: u64,
-    /// The longest that a process stands still, and that a clock jumps.
+    /// The longest pause of a process, and the largest clock jump.
     pub(super) pause_max: Duration,
     pub(super) jump_max: Duration,
     /// How much slower a slow disk is.
     pub(super) slow_factor: u32,
-    /// How many faults there are at least.
+    /// The minimum number of faults.
     pub(super) faults_least: u64,
     /// Each kind of fault with its weight.
     pub(super) faults: Vec<(Fault, u64)>,
@@ -82,11 +81,11 @@ pub struct Plan {
     pub(super) workloads: Vec<&'static Workload>,
     pub(super) change_every: Duration,
     pub(super) has_quota: bool,
-    /// How many requests about them a webhook refuses, in thousandths, and how long it takes. With
-    /// 0 there is no webhook.
+    /// The share of workload requests that a webhook rejects, in thousandths, and its latency. With
+    /// 0, there is no webhook.
     pub(super) refusals: u64,
     pub(super) webhook_takes: Duration,
-    /// Without it the members have no nodes of their own.
+    /// `None` if the members have no nodes of their own.
     pub(super) storage: Option<StoragePlan>,
 }
 
@@ -239,7 +238,7 @@ impl Plan {
     }
 }
 
-/// A network between members that is anything from good to bad.
+/// Draws network conditions anywhere between good and bad.
 pub(super) fn weather(rng: &mut Rng) -> Weather {
     Weather {
         loss: rng.below(80),
@@ -248,7 +247,7 @@ pub(super) fn weather(rng: &mut Rng) -> Weather {
     }
 }
 
-/// How often there is something: in a third of the plans never.
+/// Draws a fault's weight, which is zero in a third of the plans.
 fn weight(rng: &mut Rng) -> u64 {
     if rng.below(3) == 0 {
         0
@@ -257,7 +256,7 @@ fn weight(rng: &mut Rng) -> u64 {
     }
 }
 
-/// A time between these, in microseconds.
+/// Draws a duration between two limits given in microseconds.
 pub(super) fn micros(rng: &mut Rng, least: u64, most: u64) -> Duration {
     Duration::from_micros(least + rng.below(most - least))
 }

@@ -9,26 +9,25 @@ use crate::{Class, MemberId, Side};
 
 /// Images whose containers work, at once or after a while.
 const GOOD: [&str; 3] = ["v1", "v2", "slow"];
-/// The same, and one whose containers end before they are ready.
+/// The good images, plus one whose containers exit before they are ready.
 const READY_OR_NEVER: [&str; 4] = ["v1", "v2", "slow", "crashes"];
-/// The same, and one whose containers are ready for a few seconds each time.
+/// Those images, plus one whose containers are ready for a few seconds at a time.
 const ALL: [&str; 5] = ["v1", "v2", "slow", "crashes", "flaps"];
 
-/// How many rollouts there are before the last, which is to images that work.
+/// The number of rollouts before the last one, which uses working images.
 const ROLLOUTS: u64 = 3;
-/// How long each has at most until the next one comes in the middle of it.
+/// The maximum time until the next rollout interrupts the current one.
 const ROLLOUT_MAX: Duration = Duration::from_mins(1);
-/// How far apart faults are, at least and at most.
+/// The minimum and maximum interval between faults.
 const FAULTS_APART: (Duration, Duration) = (Duration::from_secs(3), Duration::from_secs(20));
-/// How long a member or a node is away: too short for its pods to count as lost.
+/// The maximum outage of a member or a node, which is too short for its pods to count as lost.
 const AWAY_MAX: Duration = Duration::from_secs(8);
-/// How long pods have to be ready before they count as available, in seconds, where containers
-/// flap. A container that flaps ends 16 seconds earlier at least, because members that fail may
-/// refuse a node's report of it for so long.
+/// The `minReadySeconds` when containers flap. A flapping container exits at least 16 seconds
+/// earlier, because failing members may reject its node's report for that long.
 pub(super) const MIN_READY: u64 = 20;
 
 impl Run<'_> {
-    /// Rolls every Deployment several times, and at last to a working image.
+    /// Rolls every Deployment several times, and finally to a working image.
     pub(super) fn roll(&mut self) {
         let objects = DEPLOYMENTS.map(|name| format!("deployment/{name}"));
         let objects: Vec<String> = objects
@@ -36,12 +35,12 @@ impl Run<'_> {
             .filter(|object| self.c.get(object).is_some())
             .collect();
         for member in self.c.member_ids() {
-            // How long a pod is ready is a matter of two clocks.
+            // A pod's ready time compares two clocks, so remove any skew.
             self.c.set_clock(member, Duration::ZERO);
         }
         let min_ready = self.plan.min_ready;
-        // Without a minimum a container that flaps is available each time that it runs, and takes
-        // copies that work with it.
+        // Without a minimum, a flapping container counts as available each time it runs, and the
+        // rollout would remove working pods for it.
         let images = if min_ready == 0 {
             &READY_OR_NEVER[..]
         } else {
@@ -71,7 +70,7 @@ impl Run<'_> {
         self.c.end_promises();
     }
 
-    /// Lets time pass in which members and nodes fail one after the other, each for a short while.
+    /// Runs for a while, during which members and nodes fail briefly, one at a time.
     fn fail_for(&mut self, time: Duration) {
         let until = self.c.elapsed() + time;
         loop {

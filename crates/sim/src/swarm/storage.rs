@@ -19,8 +19,8 @@ pub(super) const RUN_DRAWS: u64 = 0x0069_6d61_6765;
 
 const CLAIMS: [&str; 2] = ["notes", "ledger"];
 const IMAGES: [&str; 2] = ["filter", "report"];
-/// How long a healed cluster has for each step of the end. The longest back-offs of a mount and of
-/// a container fit in.
+/// How long a healed cluster may take for each final step, allowing for the longest mount and
+/// container backoffs.
 const SETTLE_MAX: Duration = Duration::from_mins(10);
 
 /// The part of a plan about volumes and images.
@@ -28,12 +28,12 @@ const SETTLE_MAX: Duration = Duration::from_mins(10);
 pub(super) struct StoragePlan {
     /// The average interval between two commands of users.
     pub(super) command_every: Duration,
-    /// How many operations of a disk fail, in thousandths.
+    /// The share of disk operations that fail, in thousandths.
     disk_errors: u64,
 }
 
 impl StoragePlan {
-    /// A third of the seeds have such a plan.
+    /// Draws the storage plan of a seed. A third of the seeds have one.
     pub(super) fn drawn(seed: u64) -> Option<Self> {
         let is_included = Rng::seeded(seed ^ PLAN_DRAWS).fork().below(3) == 0;
         is_included.then(|| Self::of(seed))
@@ -75,7 +75,7 @@ impl Run<'_> {
         among[self.storage_rng.below(among.len() as u64) as usize]
     }
 
-    /// A user gives a command about a volume or an image, or a member is lost.
+    /// Runs a random user command on a volume or an image, or loses a member.
     pub(super) fn use_storage(&mut self) {
         let via = self.draw(&self.c.member_ids());
         let claim = self.draw(&CLAIMS);
@@ -104,7 +104,7 @@ impl Run<'_> {
                 self.tickets.extend(self.c.apply_via(via, line));
             }
         }
-        // The CLI gives no second order, and refuses a node that is not ready.
+        // Like the CLI, never start a second move, or target a node that is not ready.
         let mut targets = self.c.running_members();
         targets.retain(|member| Some(*member) != self.c.member_with_volume(claim));
         if !targets.is_empty() && !self.is_moving(claim) {
@@ -120,8 +120,8 @@ impl Run<'_> {
         }
     }
 
-    /// A member is lost with its volumes and images, and a user removes it. A cluster that has no
-    /// member to spare gets one instead.
+    /// Loses a member with its volumes and images, and removes it. If the cluster has no member to
+    /// spare, adds one instead.
     fn lose_member(&mut self) {
         if !Fault::Remove.strike(self) {
             Fault::Join.strike(self);
@@ -130,8 +130,8 @@ impl Run<'_> {
         }
     }
 
-    /// In the healed cluster the moves finish, the pods write again, and the images get their
-    /// copies. Then users delete everything, and the nodes remove the files.
+    /// Checks that in the healed cluster, moves finish, pods write again and images get their
+    /// copies. Then deletes everything, and checks that the nodes remove the files.
     pub(super) fn end_storage(&mut self) {
         if self.plan.storage.is_none() {
             return;

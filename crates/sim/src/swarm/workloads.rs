@@ -1,5 +1,5 @@
-//! The workloads beside Deployments, in a namespace of their own, under a quota, a disruption
-//! budget and a webhook that refuses at random.
+//! The workloads other than Deployments. They run in their own namespace, under a quota, a
+//! disruption budget and a webhook that rejects requests at random.
 //!
 //! The tables hold lines of [`TestCluster::apply`](crate::TestCluster::apply). A run draws one
 //! alternative of each `<a|b>`.
@@ -18,17 +18,17 @@ use crate::invariants::workloads::{Workloads, unfinished};
 use crate::{Class, MemberId, Outcome, Propagation, WebhookScript};
 
 const NAMESPACE: &str = "shop";
-/// How long a healed cluster has to bring the workloads to rest. The longest back-offs of
-/// controllers and containers fit in.
+/// How long a healed cluster may take to bring the workloads to rest, allowing for the longest
+/// controller and container backoffs.
 const REST_MAX: Duration = Duration::from_mins(40);
 
 /// An object that users create, change and delete.
 #[derive(Debug)]
 pub(super) struct Workload {
     pub(super) object: &'static str,
-    /// The fields of a new one.
+    /// The fields for creating the object.
     fields: &'static [&'static str],
-    /// A change of an existing one.
+    /// The fields for changing the object.
     change: &'static str,
 }
 
@@ -145,8 +145,8 @@ impl Run<'_> {
         }
     }
 
-    /// A webhook that denies some requests and fails on others. The uid of a review comes from the
-    /// seed, so it serves as the draw.
+    /// A webhook that denies some requests and fails on others. A review's UID derives from the
+    /// seed, so it serves as the source of randomness.
     fn refusing_webhook(&self) -> WebhookScript {
         let refusals = self.plan.refusals;
         let refused = Arc::clone(&self.refused);
@@ -187,7 +187,7 @@ impl Run<'_> {
         self.submit(via, &[&[workload.object], workload.fields].concat());
     }
 
-    /// A user creates, changes or deletes a workload, or disrupts its pods.
+    /// Creates, changes or deletes a workload, or disrupts its pods.
     pub(super) fn change_workload(&mut self) {
         let plan = self.plan;
         let members = self.c.member_ids();
@@ -231,7 +231,7 @@ impl Run<'_> {
         }
     }
 
-    /// The widgets' operator removes its finalizer from the terminating widgets.
+    /// Acts as the widgets' operator, and removes its finalizer from terminating widgets.
     fn finalize_widgets(&mut self, via: MemberId) {
         for widget in self
             .c
@@ -248,8 +248,8 @@ impl Run<'_> {
         }
     }
 
-    /// Without refusals the workloads come to rest. Then their namespace goes, with everything in
-    /// it and with its volumes.
+    /// Stops the rejections and lets the workloads come to rest. Then deletes their namespace, and
+    /// checks that its volumes are deleted too.
     pub(super) fn end_workloads(&mut self) {
         if self.plan.workloads.is_empty() {
             return;

@@ -1,5 +1,5 @@
-//! What administrators, holders of credentials and joining machines ask of a member. Each function
-//! takes the steps of the production route, and returns at once.
+//! The requests of administrators, credential holders and joining machines. Each function follows
+//! the steps of the production route, and returns immediately.
 //!
 //! The [`Ledger`] records what the cluster hands out, for the swarm and for the invariants.
 
@@ -33,7 +33,7 @@ use crate::invariants::credentials::{
 /// the others get the names that the simulator expects.
 pub(crate) const HOST_NAME: &str = "member";
 
-/// What happens to the answer to a join.
+/// The fate of the response to a join.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Delivery {
     Arrives,
@@ -260,7 +260,7 @@ impl World {
     }
 }
 
-/// The credential as a member has verified it. `None` if the member refuses it.
+/// Verifies a credential as a member would. Returns `None` if the member rejects it.
 fn authenticate(member: &super::Member, issued: &IssuedCredential) -> Option<Credential> {
     let trust = member.trust();
     let holder = match &issued.subject {

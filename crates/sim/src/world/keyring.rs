@@ -1,5 +1,5 @@
-//! The keys of a member: it follows the replicated state, saves new keys, and publishes its admin
-//! token.
+//! A member's keyring, which follows the replicated state, saves new keys and publishes the
+//! member's admin token.
 //!
 //! A key is a name here, and a signature is valid if the names are equal. Everything else is the
 //! engine's [`Trust`], as in production.
@@ -123,7 +123,7 @@ impl KeyHolder for Member {
 }
 
 impl World {
-    /// Takes the keys and revocations of a member's state. It runs before the outputs of a step, so
+    /// Loads the keys and revocations from a member's state. This runs before a step's outputs, so
     /// no request sees a view that is newer than the trust.
     pub(super) fn follow_keys(&mut self, m: usize) {
         let member = &mut self.members[m];
@@ -142,7 +142,7 @@ impl World {
         }
     }
 
-    /// Saves replaced keys, and then tells the other members this one's admin token.
+    /// Saves replaced keys, and then publishes this member's admin token to the others.
     fn publish_token(&mut self, process: Process) {
         let member = &mut self.members[process.member];
         let trust = member.trust();

@@ -36,13 +36,13 @@ pub(crate) struct Machine {
     pub(crate) identity: String,
     pub(super) incarnation: Incarnation,
     pub(super) roster: Roster,
-    /// The member list on its disk, with which it greets its peers after a start.
+    /// The member list on disk, which the member uses to greet its peers after a start.
     saved_list: Vec<MemberRecord>,
     /// The last change of the member list, and the Raft group, that the roster has seen.
     followed: Option<(Revision, Membership)>,
 }
 
-/// What the world knows about machines, beside each member's [`Machine`].
+/// The simulation-wide state of machines, apart from each member's [`Machine`].
 #[derive(Debug)]
 pub(crate) struct Machines {
     /// The workers, by the names of their nodes.
@@ -66,7 +66,7 @@ impl Machines {
     }
 }
 
-/// How the two ends of a connection judge each other's keys.
+/// Each side's verdict on the other's key.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Verdicts {
     of_sender: Verdict,
@@ -116,7 +116,7 @@ impl World {
         config
     }
 
-    /// Gives a starting member the roster of its saved list, and starts its greetings.
+    /// Loads a starting member's roster from its saved list, and starts its greetings.
     pub(super) fn start_machine(&mut self, m: usize) {
         let Some(machine) = &mut self.members[m].machine else {
             return;
@@ -145,7 +145,7 @@ impl World {
         machine.saved_list = machine.roster.records().cloned().collect();
     }
 
-    /// How two members judge each other.
+    /// Returns two members' verdicts on each other.
     pub(super) fn verdicts(&self, from: usize, to: usize) -> Verdicts {
         let sender = &self.members[from];
         let receiver = &self.members[to];
@@ -181,8 +181,8 @@ impl World {
         });
     }
 
-    /// One handshake. A connection stays open exactly as long as a new one would be accepted, so
-    /// the simulator keeps no connections.
+    /// Runs one handshake. A connection stays open exactly as long as a new one would be accepted,
+    /// so the simulator need not model connections.
     fn greet(&mut self, m: usize, peer: usize) {
         let peer_id = self.members[peer].id;
         let verdicts = self.verdicts(m, peer);
@@ -203,7 +203,7 @@ impl World {
         }
     }
 
-    /// The process of a machine exits, because it was told of its removal.
+    /// Checks a machine that exits because it was told of its removal.
     pub(super) fn check_exit(&self, id: MemberId) {
         if let Err(broken) = self.machines.exits.check(id) {
             panic!("{broken}");

@@ -1,4 +1,4 @@
-//! The members: each with its brain, its disk and its clock, and its crashes and restarts.
+//! Simulated members: their control loops, disks and clocks, and their crashes and restarts.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -22,25 +22,26 @@ use crate::invariants::Invariants;
 use crate::invariants::credentials::ClusterKeys;
 use crate::{Class, Mutation};
 
-/// One member.
+/// A simulated member.
 #[derive(Debug)]
 pub(crate) struct Member {
     pub(crate) id: MemberId,
-    /// `None`: it needs no handshake, like the members of one process.
+    /// `None` if the member needs no handshake, like the members of one process.
     pub(super) machine: Option<Machine>,
-    /// Whether it is gone for good, or belongs to another incarnation than the observed one.
+    /// Whether the member is gone for good, or belongs to an incarnation other than the observed
+    /// one.
     pub(crate) is_outside: bool,
     /// Counts the member's starts. Events of an earlier start are dropped.
     pub(crate) boot: u64,
     pub(super) plane: Option<ControlPlane>,
-    /// When its brain has something to do, as it said after its last step.
+    /// The control loop's next wakeup, as of its last step.
     wakeup: Option<Instant>,
     pub(super) disk: Disk,
     pub(super) keyring: Keyring,
     pub(super) rng: Rng,
-    /// The voters of its group at the beginning; none for one that joins.
+    /// The initial voters of the member's group. Empty for a member that joins.
     voters: Vec<MemberId>,
-    /// The request that each proposal belongs to, and each read.
+    /// The request that each proposal and each read belongs to.
     proposals: BTreeMap<ProposalId, Proposer>,
     next_proposal: u64,
     reads: BTreeMap<ReadId, u64>,
@@ -48,31 +49,32 @@ pub(crate) struct Member {
     /// The last durable batch, and the messages that wait for the disk.
     durable: PersistId,
     held: VecDeque<(PersistId, MemberId, PeerMessage)>,
-    /// Everything that was acknowledged before this start is in its view again.
+    /// Whether the view again has every write acknowledged before this start.
     serving: bool,
-    /// The state as it was before the last crash, and as the cluster had it when this member
-    /// started.
+    /// The state before the last crash, which must not be lost.
     pub(super) lost: Option<View>,
-    /// The state that it had last, where that is deliberately kept.
+    /// The member's last state, kept only for the `AppliedTwice` mutation.
     kept: Option<Vec<u8>>,
+    /// The cluster's revision when this member started, which it must reach before it serves.
     pub(super) owed: coracle_api::Revision,
-    /// The state as it was last looked at, and for the invariants: nothing after a start.
+    /// The last revision that was observed, and the last view that the invariants checked. The view
+    /// is `None` after a start.
     pub(super) noted: coracle_api::Revision,
     pub(super) checked: Option<View>,
-    /// The fake nodes, while its process runs.
+    /// The fake nodes, while the member's process is running.
     pub(crate) fake_nodes: Option<NodeSet>,
     pub(super) looking: bool,
     pub(super) controllers: Controllers,
-    /// How far its wall clock is ahead, and its time at the last step.
+    /// How far the member's wall clock is ahead, and its time at the last step.
     pub(super) ahead: Duration,
     last_step: Option<Now>,
-    /// Its process stands still until then.
+    /// The process is paused until this time.
     pub(super) paused: Option<Instant>,
-    /// The events that came during a pause.
+    /// The events that arrived during a pause.
     urgent: VecDeque<Event>,
     ordinary: VecDeque<Event>,
     order: InboxOrder,
-    /// The view that it publishes until it serves.
+    /// The view that the member publishes until it serves.
     empty: View,
     pub(super) mutation: Option<Mutation>,
 }
@@ -143,7 +145,7 @@ impl Member {
         }
     }
 
-    /// Its name in the list of members, which is also the name of its node.
+    /// Returns the member's name in the member list, which is also its node's name.
     pub(crate) fn name(&self) -> String {
         match &self.machine {
             Some(machine) => machine.name.clone(),
@@ -151,22 +153,21 @@ impl Member {
         }
     }
 
-    /// Whether its disk is in the middle of a write.
+    /// Whether the member's disk is in the middle of a write.
     pub(crate) fn is_writing(&self) -> bool {
         self.disk.is_writing()
     }
 
-    /// Whether its process runs.
     pub(crate) fn is_running(&self) -> bool {
         self.plane.is_some()
     }
 
-    /// Whether it has caught up since its start.
+    /// Whether the member has caught up since its start.
     pub(crate) fn is_serving(&self) -> bool {
         self.serving
     }
 
-    /// Its view, once it has caught up since its start.
+    /// Returns the member's view, once it has caught up since its start.
     pub(crate) fn serving_view(&self) -> Option<&View> {
         self.plane
             .as_ref()
@@ -174,12 +175,12 @@ impl Member {
             .map(ControlPlane::view)
     }
 
-    /// Whether it leads and its controllers run.
+    /// Whether the member is the leader and its controllers are running.
     pub(super) fn leads(&self) -> bool {
         self.plane.as_ref().is_some_and(ControlPlane::is_leading)
     }
 
-    /// Its brain, while it runs.
+    /// Returns the control loop of a running member.
     pub(crate) fn plane(&self) -> Option<&ControlPlane> {
         self.plane.as_ref()
     }
@@ -218,7 +219,8 @@ impl Member {
         self.proposals.retain(|_, (waiting, _)| *waiting != flow);
     }
 
-    /// Whether a new event must wait: the member is paused, or has not worked off its last pause.
+    /// Whether a new event must wait, because the member is paused or still has a backlog from its
+    /// last pause.
     pub(super) fn is_behind(&self, now: Instant) -> bool {
         self.paused.is_some_and(|until| until > now)
             || !self.urgent.is_empty()
@@ -293,6 +295,7 @@ impl World {
         if serving && alone {
             member.lost = Some(seen);
         }
+        // A new boot number invalidates the events that are still scheduled for this run.
         member.boot += 1;
         member.proposals.clear();
         member.reads.clear();
@@ -310,7 +313,8 @@ impl World {
         let lost = member.disk.crash(&mut rng);
         self.totals.add(Class::TornWrites, u64::from(lost > 0));
         self.totals.add(Class::LostWrites, lost.saturating_sub(1));
-        // The senders of waiting messages and snapshots learn of the end.
+        // Dispatch the backlog, so that the senders of waiting messages and snapshots learn of the
+        // stop.
         for event in backlog {
             self.schedule(Duration::ZERO, event);
         }
@@ -322,7 +326,7 @@ impl World {
         }
     }
 
-    /// A member that was removed stops.
+    /// Stops a member that was removed.
     pub(super) fn leave(&mut self, m: usize, boot: u64) {
         if self.members[m].boot == boot && self.members[m].is_running() {
             self.totals.add(Class::Removals, 1);
@@ -333,7 +337,7 @@ impl World {
         }
     }
 
-    /// An event waits until its member goes on. Each waiting event has one [`Event::Unpause`].
+    /// Queues an event until its member resumes. Each queued event has one [`Event::Unpause`].
     pub(super) fn queue(&mut self, m: usize, event: Event) {
         let member = &mut self.members[m];
         let boot = member.boot;
@@ -350,7 +354,7 @@ impl World {
         );
     }
 
-    /// A member takes the next event of its backlog, unless it was paused again.
+    /// Dispatches the next event of a member's backlog, unless the member was paused again.
     pub(super) fn unpause(&mut self, m: usize, boot: u64, is_work: bool) {
         let Member {
             urgent,
@@ -383,7 +387,8 @@ impl World {
         self.dispatch(next.expect("an event waits"));
     }
 
-    /// A member's clocks: they run as the world's do, and its wall clock may be wrong.
+    /// Returns a member's time. Its clocks advance with the simulation's, but its wall clock may be
+    /// offset.
     pub(super) fn time_of(&self, m: usize) -> Now {
         Now {
             mono: self.now.mono,
@@ -391,7 +396,7 @@ impl World {
         }
     }
 
-    /// One step of a brain.
+    /// Runs one step of a member's control loop.
     pub(super) fn step_member(&mut self, m: usize, input: Input) {
         let now = self.time_of(m);
         self.stepped = Some(m);
@@ -431,7 +436,7 @@ impl World {
         }
     }
 
-    /// The member has everything that was acknowledged: nodes and clients are let in.
+    /// Opens a member to nodes and clients, once it has every acknowledged write.
     fn serve(&mut self, m: usize) {
         let member = &mut self.members[m];
         let Some(plane) = &member.plane else { return };
@@ -558,7 +563,7 @@ impl World {
         accepts && !self.network.is_cut(from, to) && !self.network.is_cut(to, from)
     }
 
-    /// Sends a message as the network lets it.
+    /// Sends a message through the simulated network.
     fn transmit(&mut self, from: usize, to: MemberId, message: &PeerMessage) {
         let id = self.members[from].id;
         let Some(target) = self.members.iter().position(|member| member.id == to) else {
@@ -597,7 +602,7 @@ impl World {
         }
     }
 
-    /// Moves the state of a snapshot to another member, piece by piece.
+    /// Transfers a snapshot to another member.
     fn send_state(&mut self, m: usize, to: MemberId, message: coracle_raft::Message, index: u64) {
         let from = self.members[m].id;
         let boot = self.members[m].boot;
@@ -635,7 +640,7 @@ impl World {
         }
     }
 
-    /// How long a member's disk takes for a state, which is written and read in many pieces.
+    /// Draws how long a member's disk takes for a snapshot, which needs several operations.
     fn pieces(&mut self, m: usize) -> Duration {
         let now = self.now.mono;
         let Member { disk, rng, .. } = &mut self.members[m];
@@ -714,7 +719,7 @@ impl World {
 
 // A scenario's operations on a member.
 impl World {
-    /// A member is told something by its driver.
+    /// Schedules an input for a member's control loop.
     pub(crate) fn tell_member(&mut self, m: usize, input: Input) {
         let boot = self.members[m].boot;
         self.schedule(
@@ -727,7 +732,7 @@ impl World {
         );
     }
 
-    /// A member's process stands still until then.
+    /// Pauses a member's process until the given time.
     pub(crate) fn pause_member(&mut self, m: usize, until: Instant) {
         self.members[m].paused = Some(until);
     }
@@ -738,12 +743,12 @@ impl World {
         self.members[m].disk.slow_down(factor, until);
     }
 
-    /// A member's wall clock is set.
+    /// Sets how far ahead a member's wall clock is.
     pub(crate) fn set_clock(&mut self, m: usize, ahead: Duration) {
         self.members[m].ahead = ahead;
     }
 
-    /// Compares the whole states of the members that run, which have applied equally much.
+    /// Compares the whole states of the running members, which must have applied the same entries.
     pub(crate) fn check_replicas(&mut self) {
         for member in self.members.iter().filter(|member| !member.is_outside) {
             if let Some(plane) = member.plane()

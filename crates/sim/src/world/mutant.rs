@@ -1,4 +1,4 @@
-//! The code of deliberate faults that need more than a line: see [`Mutation`].
+//! The implementations of mutations that need more than one line: see [`Mutation`].
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use coracle_store::{
 use super::{Event, World};
 use crate::Mutation;
 
-/// How much later something is forwarded again.
+/// The minimum and the random extra delay of a duplicate forward, in microseconds.
 const AGAIN_MICROS: (u64, u64) = (200_000, 3_000_000);
 /// One in this many watch events gets lost.
 const LOST_OF: u64 = 40;
@@ -83,7 +83,7 @@ impl World {
         else {
             return;
         };
-        // Under other numbers, or the leader would see that it has them already.
+        // Renumber the transactions, or the leader would recognize them as duplicates.
         let transactions = transactions
             .into_iter()
             .map(|(number, transaction)| (number + (1 << 40), transaction));
@@ -155,7 +155,7 @@ impl World {
         store.apply(0, &entry);
     }
 
-    /// A peer's answer to a greeting, as the driver passes it on.
+    /// Returns a peer's response to a greeting, without its incarnation under `IncarnationIgnored`.
     pub(super) fn misread(&self, mut welcome: Welcome) -> Welcome {
         if self.is_wrong(Mutation::IncarnationIgnored) {
             welcome.incarnation = None;
@@ -179,7 +179,7 @@ impl World {
     }
 }
 
-/// A transaction's outcome if no other write came first.
+/// Predicts a transaction's outcome, assuming that no other write comes first.
 pub(super) fn foretell(view: &View, transaction: &Transaction) -> Result<Applied, Refused> {
     let mut store = copy(view);
     let entry = Entry {
@@ -192,7 +192,7 @@ pub(super) fn foretell(view: &View, transaction: &Transaction) -> Result<Applied
         .expect("a result of each")
 }
 
-/// A state without half of its objects.
+/// Returns a copy of a store without half of its objects.
 pub(super) fn half(whole: &Store) -> Store {
     let view = whole.view();
     let mut store = copy(&view);

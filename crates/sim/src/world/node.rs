@@ -1,7 +1,7 @@
 //! The nodes: an agent, a runtime, and the state that survives each kind of failure.
 //!
-//! Each node is a process with a [`NodeSet`] of its own. Each member has one more, for the fake
-//! nodes that it runs while it leads, and for its own node.
+//! Each node is a process with its own [`NodeSet`]. Each member also has one, for its own node and
+//! for the fake nodes that it runs as the leader.
 
 mod member_node;
 
@@ -35,7 +35,7 @@ pub(crate) enum Host {
     Member(usize),
 }
 
-/// The sender of a node's request, in one start of its process.
+/// The sender of a node's request, in one run of its process.
 #[derive(Clone, Debug)]
 pub(crate) struct Requester {
     pub(super) host: Host,
@@ -44,39 +44,38 @@ pub(crate) struct Requester {
     id: NodeRequest,
 }
 
-/// One node.
+/// A simulated node.
 #[derive(Debug)]
 pub(crate) struct SimulatedNode {
     config: NodeConfig,
-    /// `None`: its process does not run.
+    /// `None` while the node's process is not running.
     agent: Option<NodeSet>,
-    /// Whether it is the node of `member`, whose [`NodeSet`] has its agent.
+    /// Whether this is the node of `member`, whose [`NodeSet`] holds its agent.
     is_in_member: bool,
-    /// Whether it is the node of a worker, and gets its objects from the worker's mirror.
+    /// Whether this is a worker's node, which gets its objects from the worker's mirror.
     is_in_worker: bool,
     /// Counts the starts of the agent and of its runtime. Events of an earlier start are dropped.
     starts: u64,
     power: u64,
     runtime: FakeRuntime,
-    /// Whether it can reach the API server.
+    /// Whether the node can reach the API server.
     pub(super) connected: bool,
-    /// The start of its member from which it has a listing.
+    /// The member, and its run, that last sent the node a listing.
     listed_by: Option<(usize, u64)>,
-    /// The member that it is connected to.
+    /// The member that the node is connected to.
     member: usize,
     /// The last revision that the agent got. No other member may show it an older one.
     told: Revision,
-    /// The checkpoint on its disk.
+    /// The checkpoint on the node's disk.
     checkpoint: Option<Vec<u8>>,
 }
 
 impl SimulatedNode {
-    /// Whether the views of a member reach its agent directly.
+    /// Whether a member's views reach the node's agent directly.
     pub(super) fn hears(&self) -> bool {
         self.connected && self.agent.is_some() && !self.is_in_worker
     }
 
-    /// Whether its process runs.
     pub(crate) fn is_running(&self) -> bool {
         self.agent.is_some()
     }
@@ -86,14 +85,14 @@ impl SimulatedNode {
         Some(serde_json::from_slice(bytes).expect("a checkpoint is read as it was written"))
     }
 
-    /// How many containers run on it.
+    /// The number of running containers.
     pub(crate) fn running(&self) -> usize {
         self.runtime.running()
     }
 }
 
 impl World {
-    /// A node that has never run; its Node object is there.
+    /// Adds and starts a node whose Node object already exists.
     pub(crate) fn add_node(&mut self, mut config: NodeConfig) {
         let node = self
             .view()
@@ -134,7 +133,7 @@ impl World {
         }
     }
 
-    /// Says how containers of an image behave from now on, on every node.
+    /// Sets how containers of an image behave from now on, on every node.
     pub(crate) fn script(&mut self, image: &str, script: coracle_node::fake::Script) {
         for simulated in self.nodes.values_mut() {
             simulated.runtime.script(image, script.clone());
@@ -148,7 +147,7 @@ impl World {
             .unwrap_or_else(|| panic!("there is no node {node:?}"))
     }
 
-    /// The agent starts, from its checkpoint where there is one.
+    /// Starts a node's agent, from its checkpoint if there is one.
     pub(crate) fn start_agent(&mut self, node: &str) {
         let mut rng = self.rng.fork();
         let simulated = self.node_mut(node);
@@ -166,7 +165,7 @@ impl World {
         self.reconnect(node);
     }
 
-    /// The agent's process ends; containers go on as Docker's would.
+    /// Stops the agent's process. The containers keep running, as Docker's would.
     pub(crate) fn stop_agent(&mut self, node: &str) {
         assert!(
             self.node_mut(node).agent.take().is_some(),
@@ -176,7 +175,7 @@ impl World {
         self.stop_worker(node);
     }
 
-    /// The whole node goes: agent, runtime, containers, and unsynced writes.
+    /// Kills a whole node: its agent, runtime, containers and unsynced writes.
     pub(crate) fn kill_node(&mut self, node: &str) {
         self.stop_agent(node);
         self.lose_containers(node);
@@ -190,20 +189,19 @@ impl World {
         self.timelines.node_lost(self.now.mono, node);
     }
 
-    /// The node goes on, and nothing it says reaches the API server any more, nor the other way
-    /// round.
+    /// Partitions a node from the API server in both directions. The node keeps running.
     pub(crate) fn cut_node(&mut self, node: &str) {
         self.node_mut(node).connected = false;
         self.node_mut(node).listed_by = None;
     }
 
-    /// The node reaches the API server again.
+    /// Reconnects a partitioned node.
     pub(crate) fn heal_node(&mut self, node: &str) {
         self.node_mut(node).connected = true;
         self.reconnect(node);
     }
 
-    /// The node connects to its member, or to another that answers; where none does it tries again.
+    /// Connects a node to its member, or to another one that responds. Retries later if none does.
     pub(super) fn reconnect(&mut self, node: &str) {
         if !self.node_mut(node).hears() {
             return;
@@ -214,6 +212,7 @@ impl World {
         let told = self.node_mut(node).told;
         let answers = |m: &usize| {
             let member = &self.members[*m];
+            // An agent must never see a view that is older than one it has already seen.
             let newer = member
                 .serving_view()
                 .is_some_and(|view| view.revision() >= told);
@@ -242,7 +241,7 @@ impl World {
         self.feed_node(node, &view);
     }
 
-    /// A member is gone: its nodes connect to others.
+    /// Reconnects the nodes of a stopped member to other members.
     pub(super) fn nodes_go_elsewhere(&mut self, member: usize) {
         let nodes: Vec<String> = self
             .nodes
@@ -256,7 +255,7 @@ impl World {
         }
     }
 
-    /// Tells the agents that are connected to a member everything.
+    /// Sends a full listing to each agent that is connected to a member.
     pub(super) fn feed_nodes(&mut self, member: usize, view: &View) {
         let connected = self.nodes.iter().filter(|(_, simulated)| {
             simulated.hears() && simulated.member == member && simulated.told <= view.revision()
@@ -267,7 +266,7 @@ impl World {
         }
     }
 
-    /// Tells an agent everything, and that this was everything.
+    /// Sends an agent a full listing.
     pub(super) fn feed_node(&mut self, node: &str, view: &View) {
         let member = self.node_mut(node).member;
         self.node_mut(node).told = view.revision();
@@ -318,7 +317,7 @@ impl World {
         self.step_set(&host, NodeSetInput::Tick);
     }
 
-    /// The start of a host's process, its member, and whether it reaches that.
+    /// Returns a host's boot number, its member, and whether it can reach that member.
     fn connection(&mut self, host: &Host) -> (u64, usize, bool) {
         match host {
             Host::Node(node) => {
@@ -341,7 +340,7 @@ impl World {
     ) {
         let (current, _, connected) = self.connection(&host);
         if current == start {
-            // An answer that cannot reach the node is a failure there.
+            // If the response cannot reach the node, the node sees a failure.
             let response = if connected {
                 response
             } else {
@@ -373,7 +372,7 @@ impl World {
         }
     }
 
-    /// A write ends, unless the power went or another agent has started since.
+    /// Completes a checkpoint write, unless the node lost power or its agent has restarted since.
     pub(super) fn keep_checkpoint(&mut self, node: &str, agent: u64, power: u64, bytes: Vec<u8>) {
         let simulated = self.node_mut(node);
         if (simulated.starts, simulated.power) == (agent, power) {
@@ -406,7 +405,8 @@ impl World {
         for (node, output) in outputs {
             self.carry_out_for(host, node, output);
         }
-        // A node's views travel to it, so only a member can give one at once.
+        // A separate node's views arrive over the network, so only a member can provide one
+        // immediately.
         if let (true, Host::Member(m)) = (wants_view, host) {
             self.look_soon(*m, Duration::ZERO);
         }

@@ -1,4 +1,5 @@
-//! Requests: each steps a [`RequestHandler`] inline, and the ends of its waits come back as events.
+//! Simulated requests. Each steps a [`RequestHandler`] inline, and the results of its waits come
+//! back as events.
 
 use std::time::Duration;
 
@@ -23,7 +24,7 @@ use crate::history::{Outcome, Ticket};
 pub(crate) enum Origin {
     /// The test.
     Test(Ticket),
-    /// The control plane of a member, in one of its starts.
+    /// A member's control plane, in one of its runs.
     Brain(usize, u64, ActionId),
     /// A client that follows a resource, in one of its attempts.
     Follower { follower: usize, attempt: u64 },
@@ -40,7 +41,7 @@ pub(super) type Proposer = (u64, usize);
 #[derive(Debug)]
 pub(crate) struct Flow {
     origin: Origin,
-    /// The member that it is made to.
+    /// The member that the request is sent to.
     member: usize,
     requester: coracle_engine::Requester,
     request: Request,
@@ -60,12 +61,12 @@ impl Flow {
         }
     }
 
-    /// The same on behalf of another requester.
+    /// Sets the requester.
     pub(super) fn by(self, requester: coracle_engine::Requester) -> Self {
         Self { requester, ..self }
     }
 
-    /// The same to a member.
+    /// Sets the member that the request is sent to.
     pub(crate) fn via(self, member: usize) -> Self {
         Self { member, ..self }
     }
@@ -80,17 +81,17 @@ impl Flow {
     }
 }
 
-/// A request that a member has taken, or a wait of one of its tasks.
+/// A request that a member has accepted, or a wait of one of its tasks.
 #[derive(Debug)]
 pub(super) struct Running {
     waiter: Waiter,
     member: usize,
     waiting: Option<Waiting>,
-    /// The event that ends the wait at the latest.
+    /// The event that times out the wait.
     deadline: Option<EventKey>,
 }
 
-/// Who takes the result of a wait.
+/// The receiver of a wait's result.
 #[derive(Debug)]
 enum Waiter {
     Request(Origin, Box<RequestHandler>),
@@ -108,8 +109,8 @@ enum Waiting {
 }
 
 impl World {
-    /// A request reaches its member. While that member is down, the client tries the others. It
-    /// begins with the serving ones.
+    /// Delivers a request to its member. If that member is down, the client tries the others,
+    /// preferring those that are serving.
     pub(super) fn arrive(&mut self, flow: Flow) {
         let is_local = match &flow.origin {
             Origin::Brain(..) | Origin::Task(..) => true,
@@ -123,7 +124,7 @@ impl World {
         let Some(member) =
             running.min_by_key(|m| *m != flow.member && !self.members[*m].is_serving())
         else {
-            // Refused before anything was done: the request can be made again.
+            // Nothing has been done yet, so the request can safely be retried.
             return self.answer(flow.origin, unavailable("the server is not up").into());
         };
         if let Some(until) = self.members[member]
@@ -183,7 +184,7 @@ impl World {
         id
     }
 
-    /// A request or a task goes on after its wait.
+    /// Resumes a request or a task after its wait.
     pub(super) fn resume(&mut self, id: u64, waited: Waited) {
         let Some(flow) = self.flows.get_mut(&id) else {
             return;
@@ -333,7 +334,7 @@ impl World {
         });
     }
 
-    /// Interrupts the reads and proposals of a member that reaches no majority.
+    /// Interrupts the reads and proposals of a member that cannot reach a majority.
     pub(super) fn interrupt_without_quorum(&mut self, member: usize) {
         let Some(loss) = self.members[member]
             .plane()
@@ -346,13 +347,13 @@ impl World {
         }
     }
 
-    /// A request has passed the read barrier.
+    /// Resumes a request that has passed the read barrier.
     pub(super) fn readable(&mut self, id: u64) {
         self.end_wait(id, |_| Waited::Read(Ok(())));
     }
 
-    /// Takes a proposal's outcome: the request goes on when it was its only one, or the last of its
-    /// round.
+    /// Handles a proposal's outcome. The request resumes once all the proposals of its batch have
+    /// one.
     pub(super) fn proposal_ended(&mut self, (id, index): Proposer, outcome: ProposalOutcome) {
         let Some(Waiting::SubmitAll(outcomes)) = self
             .flows
@@ -380,7 +381,7 @@ impl World {
         }
     }
 
-    /// A member has stopped, and its clients lose their connections.
+    /// Fails the requests of a stopped member, whose clients lose their connections.
     pub(super) fn requests_lost(&mut self, member: usize) {
         for (_, flow) in self
             .flows
@@ -401,12 +402,13 @@ impl World {
         }
     }
 
-    /// Delivers an answer to the request's sender.
+    /// Delivers a response to the request's sender.
     pub(super) fn answer(&mut self, origin: Origin, response: Response) {
         match origin {
             Origin::Test(ticket) => {
                 let outcome = match response.failure() {
                     None => Outcome::Acknowledged(response),
+                    // A write that timed out may still be committed.
                     Some(status) if status.code == 504 => Outcome::Unknown,
                     Some(status) => Outcome::Refused(status),
                 };

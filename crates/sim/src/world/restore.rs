@@ -1,7 +1,7 @@
-//! A cluster that begins again with one member: from a backup, or from a survivor's disk.
+//! Restarts a cluster with one member, from a backup or from a survivor's disk.
 //!
-//! A recovery can leave two clusters running. The world observes one of them: the members of the
-//! other one are outside, so no client uses them and no invariant compares their state.
+//! A recovery can leave two clusters running. The simulator observes one of them. The other's
+//! members count as outside, so no client uses them and no invariant compares their state.
 
 use coracle_engine::Restored;
 use coracle_engine::recovery::{self, FIRST_MEMBER, NewCluster, SurvivorId};
@@ -12,7 +12,7 @@ use super::{Event, World};
 use crate::invariants::worker_side::Incarnation;
 use crate::{Class, Mutation};
 
-/// A state, and where it stood in the log.
+/// A snapshot and its position in the log.
 #[derive(Clone, Debug)]
 pub struct Backup {
     mark: SnapshotMark,
@@ -20,7 +20,7 @@ pub struct Backup {
 }
 
 impl World {
-    /// A backup of a member's state.
+    /// Takes a backup of a member's state.
     #[track_caller]
     pub(crate) fn back_up(&self, m: usize) -> Backup {
         let plane = self.members[m].plane().expect("the member runs");
@@ -102,7 +102,7 @@ impl World {
         view
     }
 
-    /// From now on the world observes the newest incarnation, which has this member and this state.
+    /// Switches to observing the newest incarnation, which has this member and this state.
     pub(crate) fn observe_only(&mut self, m: usize, view: View) {
         for (index, member) in self.members.iter_mut().enumerate() {
             member.is_outside = index != m;

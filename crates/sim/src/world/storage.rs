@@ -1,8 +1,8 @@
 //! The IO of the controllers for volumes and images: the members' data directories, and the
 //! transfers between them.
 //!
-//! Every operation takes time and may fail. It takes effect at one moment in its middle, so a crash
-//! may come before its effect, or between its effect and its answer.
+//! Every operation takes time and may fail. It takes effect halfway through, so a crash may come
+//! before its effect, or between its effect and its result.
 
 mod images;
 mod transfer;
@@ -32,7 +32,7 @@ use crate::invariants::volume_copies::VolumeCopies;
 
 /// The salt that separates these draws from all others.
 const DRAWS: u64 = 0x0073_746f_7261_6765;
-/// How many writes of the disk the first half of an operation takes, and the second half.
+/// The duration of each half of an operation, in disk writes.
 const WRITES_PER_HALF: u32 = 4;
 
 /// The volumes and images of all members.
@@ -40,7 +40,7 @@ const WRITES_PER_HALF: u32 = 4;
 pub(crate) struct Storage {
     /// Whether the members have nodes. Without them nothing here is used.
     pub(super) is_enabled: bool,
-    /// How many operations of a disk fail, in thousandths.
+    /// The share of disk operations that fail, in thousandths.
     pub(crate) failures: u64,
     pub(crate) directories: DataDirectories,
     volume_copies: VolumeCopies,
@@ -95,7 +95,7 @@ impl Storage {
 }
 
 impl World {
-    /// Gives every member a node, also those that join later.
+    /// Gives every member a node, including those that join later.
     pub(crate) fn enable_member_nodes(&mut self) {
         self.storage.is_enabled = true;
         for m in 0..self.members.len() {
@@ -119,7 +119,7 @@ impl World {
         self.start_controller(process, MisplacedPods { node });
     }
 
-    /// A member has lost its power.
+    /// Applies a member's power failure to its storage.
     pub(super) fn storage_stopped(&mut self, m: usize) {
         self.break_transfers(m);
         self.storage.writers.stop_all(m);

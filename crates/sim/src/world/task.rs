@@ -1,4 +1,4 @@
-//! The tasks of a member's process: what the production driver does in `async` code.
+//! The tasks of a member's process, which stand in for the production driver's `async` code.
 //!
 //! A task is a chain of callbacks. Each callback runs in an event of its own, so it waits while its
 //! member is paused, and never runs after a crash.
@@ -22,7 +22,7 @@ pub(crate) struct Process {
     boot: u64,
 }
 
-/// The rest of a task, which takes the result of what the task waited for.
+/// A task's continuation, which takes the result that the task waited for.
 pub(crate) struct Callback<T>(Box<Then<T>>);
 
 type Then<T> = dyn FnOnce(&mut World, T) + Send;
@@ -47,7 +47,7 @@ impl<T> fmt::Debug for Callback<T> {
 #[derive(Debug)]
 pub(crate) struct TaskStep {
     pub(super) process: Process,
-    /// What the trace shows.
+    /// The description in the trace.
     pub(super) label: String,
     /// A timer does not keep the cluster from being idle.
     pub(super) is_timer: bool,

@@ -25,7 +25,7 @@ struct Running<U: Update<Member>> {
 }
 
 impl World {
-    /// Runs an update to its end. `then` never runs if the process crashes first.
+    /// Runs an update to completion. `then` never runs if the process crashes first.
     pub(crate) fn update<U>(
         &mut self,
         process: Process,
@@ -37,7 +37,7 @@ impl World {
         self.update_with_io(process, update, |_, call, _| match call {}, then);
     }
 
-    /// The same for an update with IO of its own, which `io` starts.
+    /// Like [`Self::update`], for an update with its own I/O, which `io` starts.
     pub(crate) fn update_with_io<U>(
         &mut self,
         process: Process,

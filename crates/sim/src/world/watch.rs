@@ -14,14 +14,14 @@ use super::{Event, World};
 use crate::Class;
 use crate::invariants::watches::{Cursor, Topic};
 
-/// How long a watch lasts, in seconds: the minimum, and the most that is added.
+/// The minimum duration of a watch and the maximum random extension, in seconds.
 const LASTS_SECONDS: (u64, u64) = (3, 12);
-/// How long a client waits before it tries again, at most.
+/// The maximum delay before a client retries.
 const RETRY: Duration = Duration::from_millis(500);
-/// How long a client waits for an answer.
+/// How long a client waits for a response.
 const PATIENCE: Duration = Duration::from_secs(8);
 
-/// One client.
+/// A client that lists and watches a resource.
 #[derive(Debug)]
 pub(crate) struct Follower {
     path: String,
@@ -39,7 +39,7 @@ pub(crate) struct Follower {
 struct Stream {
     member: usize,
     watcher: Box<Watcher>,
-    /// When the last sent frame arrives: nothing overtakes it.
+    /// When the last sent frame arrives. Later frames must not overtake it.
     arrives: Instant,
     wakes: Option<Instant>,
 }
@@ -51,7 +51,7 @@ impl Follower {
 }
 
 impl World {
-    /// A new client, of one namespace or of all.
+    /// Adds a client that follows a resource in one namespace or in all.
     pub(crate) fn follow(&mut self, resource: &Resource, path: String, namespace: Option<String>) {
         let topic = Topic::new(
             resource.group_resource.clone(),
@@ -72,7 +72,7 @@ impl World {
         self.ask_again(self.followers.len() - 1);
     }
 
-    /// A client tries (again) soon, at some member.
+    /// Schedules a client's next attempt, at a random member.
     fn ask_again(&mut self, f: usize) {
         let follower = &mut self.followers[f];
         follower.stream = None;
@@ -123,7 +123,7 @@ impl World {
         );
     }
 
-    /// A client gives up waiting for an answer.
+    /// Retries if a client's request has had no response in time.
     pub(super) fn stop_waiting(&mut self, f: usize, attempt: u64) {
         let follower = &self.followers[f];
         if follower.attempt == attempt && follower.stream.is_none() {
@@ -131,7 +131,7 @@ impl World {
         }
     }
 
-    /// A list, or that there is no watch.
+    /// Handles a list response, or the failure of a list or watch request.
     pub(super) fn follower_answered(&mut self, f: usize, attempt: u64, response: &Response) {
         let follower = &mut self.followers[f];
         if follower.attempt != attempt {
@@ -155,7 +155,7 @@ impl World {
         self.ask_again(f);
     }
 
-    /// A client lists again, because its missed changes are gone.
+    /// Checks that a 410 was justified, and makes the client list again.
     fn expired(&mut self, f: usize) {
         let times = self
             .members
@@ -170,7 +170,7 @@ impl World {
         follower.listed = false;
     }
 
-    /// A member begins a stream.
+    /// Starts a watch stream on a member.
     pub(super) fn stream(&mut self, member: usize, f: usize, attempt: u64, watcher: Box<Watcher>) {
         let now = self.now.mono;
         let follower = &mut self.followers[f];
@@ -186,7 +186,7 @@ impl World {
         }
     }
 
-    /// A member's view has moved: its streams are told.
+    /// Polls a member's streams after its view has changed.
     pub(super) fn poll_watches(&mut self, member: usize) {
         for f in 0..self.followers.len() {
             if self.followers[f]
@@ -252,7 +252,7 @@ impl World {
         }
     }
 
-    /// The time has come that a stream asked for.
+    /// Polls a stream at the wakeup time that it asked for.
     pub(super) fn wake_watch(&mut self, f: usize, attempt: u64) {
         let now = self.now.mono;
         let follower = &self.followers[f];
@@ -262,7 +262,7 @@ impl World {
                 .as_ref()
                 .is_some_and(|stream| stream.wakes == Some(now))
         {
-            // A stream with more to tell asks for the same time again.
+            // A stream with more to send asks for the same time again.
             if let Some(stream) = &mut self.followers[f].stream {
                 stream.wakes = None;
             }
@@ -294,7 +294,7 @@ impl World {
         }
     }
 
-    /// A member is gone, and with it the frames that its streams had on their way.
+    /// Drops the streams of a stopped member, along with their frames in flight.
     pub(super) fn streams_lost(&mut self, member: usize) {
         for f in 0..self.followers.len() {
             if self.followers[f]

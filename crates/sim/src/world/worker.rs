@@ -27,7 +27,7 @@ use stream::Stream;
 
 pub(crate) use call::Call;
 
-/// The least time between two writes of a worker's objects, as in production.
+/// The minimum interval between two writes of a worker's objects, as in production.
 const SAVE_EVERY: Duration = Duration::from_secs(2);
 
 /// A worker's machine.
@@ -40,11 +40,11 @@ pub(super) struct Worker {
     process: Option<WorkerProcess>,
     disk: WorkerDisk,
     side: WorkerSide,
-    /// Whether its machine is gone for good.
+    /// Whether the worker's machine is gone for good.
     is_discarded: bool,
 }
 
-/// What survives a worker's restart.
+/// The state that survives a worker's restart.
 #[derive(Debug)]
 struct WorkerDisk {
     objects: Option<SavedObjects>,
@@ -63,7 +63,7 @@ struct WorkerProcess {
     followed: Option<MemberId>,
     /// The cluster's revision that the mirror has reached.
     reached: Revision,
-    /// Why calls fail at once, until the next batch.
+    /// The error with which calls fail immediately, until the next batch.
     quorum_loss: Option<QuorumLoss>,
     calls: BTreeMap<u64, PendingCall>,
     /// Numbers the streams and the calls.
@@ -228,7 +228,7 @@ impl World {
             .expect("only a running worker takes steps")
     }
 
-    /// Whether bytes get through between a worker and a member.
+    /// Whether the network connects a worker and a member.
     fn has_path(&self, node: &str, member: usize) -> bool {
         let worker = self.machines.workers[node].id;
         let member = self.members[member].id;
@@ -237,7 +237,7 @@ impl World {
             && !self.network.is_cut(member, worker)
     }
 
-    /// How long bytes travel between a worker and a member this time.
+    /// Draws the latency between a worker and a member.
     fn travel_of_worker(&mut self) -> Duration {
         Duration::from_micros(self.machines.rng.below(super::NETWORK_MICROS_MAX))
     }

@@ -1,10 +1,10 @@
-//! The router's decisions, without guests.
+//! Tests the router's decisions, without running guests.
 
 use super::*;
 use crate::locked::Locked;
 
-/// Each route has a component of its own, named `c` and its index. Every component may call
-/// `hosts`.
+/// Builds a router in which each route has its own component, named `c` followed by its index.
+/// Every component may call `hosts`.
 fn router(routes: &[Value], hosts: &[&str]) -> Result<(SpinRouter, Vec<String>), String> {
     let ids = || (0..routes.len()).map(|index| format!("c{index}"));
     let trigger = |(id, route)| json!({"trigger_type": "http", "trigger_config": {"component": id, "route": route}});
@@ -38,7 +38,7 @@ fn request(uri: &str) -> Parts {
         .0
 }
 
-/// The component and its `spin-path-info`, or the status.
+/// Describes a route as the component and its `spin-path-info`, or as the response status.
 fn outcome(route: Route, request: &Parts) -> String {
     match route {
         Route::Component(index) => format!(

@@ -1,11 +1,11 @@
-//! The whole state in one piece: objects, counters and pools, then the window, then a SHA-256 over
-//! all of it.
+//! The snapshot format: objects, counters and pools, then the watch window, then a SHA-256 checksum
+//! of everything before it.
 //!
-//! The encoded window runs from the newest change to the oldest, and holds only the old objects.
-//! Undoing the changes in that order recovers the new ones. Allocations of earlier revisions are
-//! not carried.
+//! The window is encoded from the newest change to the oldest, and holds only the old objects.
+//! Undoing the changes in that order recovers the new ones. The allocations of earlier revisions
+//! are not included.
 //!
-//! Objects are encoded and decoded one by one, after their count, so that neither side holds a
+//! Objects are encoded and decoded one at a time, after their count, so that neither side holds a
 //! second copy of the state.
 
 use std::sync::Arc;
@@ -37,8 +37,8 @@ pub(crate) fn encode_snapshot(view: &View) -> Vec<u8> {
         .flat_map(|step| &step.replaced)
         .filter_map(|old| old.object.as_ref());
     let bodies = view.total_bytes() + old.map(|object| object.body().len()).sum::<usize>();
-    // A buffer that doubles leaves its smaller copies with the allocator. The quarter is for keys
-    // and attributes.
+    // Allocate once, because a doubling buffer leaves its smaller copies with the allocator. The
+    // extra quarter is for keys and attributes.
     let mut out = Vec::with_capacity(bodies + bodies / 4);
     append(&mut out, &(MAGIC, FORMAT));
     write_state(&mut out, view.root());
@@ -66,6 +66,8 @@ fn read_snapshot(options: StoreOptions, bytes: &[u8]) -> Result<Store, Damage> {
         .checked_sub(CHECKSUM_LEN)
         .map(|length| bytes.split_at(length));
     let (content, checksum) = content.ok_or("it ends early")?;
+    // Check the magic and version first, so that a foreign file is not reported as a checksum
+    // mismatch.
     let input = &mut wire::strip_version(
         FORMAT,
         content.strip_prefix(MAGIC).ok_or("it is not a snapshot")?,
@@ -107,6 +109,7 @@ fn read_state(input: &mut &[u8], options: &StoreOptions) -> Result<Root, Damage>
     (root.revision, root.compacted) = take(input)?;
     for _ in 0..take::<usize>(input)? {
         let (name, cursor) = take(input)?;
+        // Restore the cursor even if the pool holds no values.
         root.pools.restore(name, cursor, None);
         for _ in 0..take::<usize>(input)? {
             root.pools.restore(name, cursor, Some(take(input)?));
@@ -125,17 +128,19 @@ fn read_state(input: &mut &[u8], options: &StoreOptions) -> Result<Root, Damage>
             };
             root.put(object(key, stored)?, last_change);
         }
+        // A table without objects must exist too, because it records the resource's last change.
         root.touch(&resource, last_change);
     }
     Ok(root)
 }
 
-/// Objects of a namespace follow each other and share its name.
+/// Reuses `last` if it equals `text`. The objects of a namespace are adjacent, so they share one
+/// copy of its name.
 fn shared(last: Arc<str>, text: &str) -> Arc<str> {
     if *last == *text { last } else { text.into() }
 }
 
-/// Encodes as [`Stored`].
+/// Borrows an object in a form that encodes like [`Stored`].
 fn stored(object: &Object) -> (Revision, &Attributes, &Bytes) {
     (object.revision(), object.attributes(), object.body())
 }
@@ -170,7 +175,8 @@ struct Undone {
     changed: Vec<(ObjectKey, Option<Arc<Object>>)>,
 }
 
-/// Undoes from the newest root to the oldest, and does it all again on a new window.
+/// Rebuilds the window by undoing the changes from newest to oldest, then replaying them on a new
+/// window.
 fn read_window(input: &mut &[u8], root: &mut Root) -> Result<Window, Damage> {
     let floors: Vec<(GroupResource, Revision)> = take(input)?;
     let mut undone = Vec::new();
@@ -187,7 +193,8 @@ fn read_window(input: &mut &[u8], root: &mut Root) -> Result<Window, Damage> {
             .map(|_| undo(input, root, &floors))
             .collect::<Result<_, _>>()?;
         undone.push(Undone { time, changed });
-        // Revisions follow each other: only a bump leaves a gap, and it empties the window.
+        // Revisions in the window are consecutive. Only a bump leaves a gap, and it empties the
+        // window.
         root.revision = Revision(
             revision
                 .0

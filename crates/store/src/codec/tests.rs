@@ -1,4 +1,4 @@
-//! Damaged input is an error and nothing else.
+//! Tests that corrupt input produces an error and nothing worse.
 
 use coracle_api::resources::{CONFIG_MAPS, NAMESPACES};
 use coracle_api::{Attributes, GroupResource, ObjectKey, Revision};
@@ -80,7 +80,7 @@ fn snapshot() -> Vec<u8> {
     store.view().snapshot()
 }
 
-/// Puts a right checksum under content that is wrong.
+/// Appends a valid checksum to invalid content.
 fn sealed(mut content: Vec<u8>) -> Vec<u8> {
     let checksum = Sha256::digest(&content);
     content.extend_from_slice(&checksum);
@@ -93,7 +93,7 @@ fn an_entry_is_read_as_it_was_written() {
     assert_eq!(Entry::decode(&entry.encode()), Ok(entry));
 }
 
-/// A change of these bytes needs a new format version, also for peer messages.
+/// Changing these bytes requires a new format version, both here and for peer messages.
 #[test]
 fn the_formats_stay_as_they_are() {
     let mut entry = entry();

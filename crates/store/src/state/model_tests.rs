@@ -15,7 +15,7 @@ use crate::{Change, DeferredOp, Pool, Precondition, Render, Want, Write};
 const POOL: &str = "numbers";
 const POOL_SIZE: u64 = 4;
 
-/// One transaction, in the model's words; revisions are chosen relative to the current state.
+/// One transaction in the model's terms. Revisions are chosen relative to the current state.
 #[derive(Clone, Debug)]
 struct Step {
     seconds: i64,
@@ -45,7 +45,7 @@ enum Deferred {
     Release(u64),
 }
 
-/// The model's objects: the revision and the body as it was put.
+/// The model's objects, each with its revision, body and attributes.
 type Objects = BTreeMap<ObjectKey, (Revision, Bytes, Attributes)>;
 
 #[derive(Clone, Debug, Default)]
@@ -167,7 +167,7 @@ fn deferred_op(deferred: Deferred, owner: &ObjectKey) -> DeferredOp {
 }
 
 impl Model {
-    /// Why a transaction must be refused, if it must.
+    /// Returns the reason why the store must reject a transaction, if any.
     fn refusal(&self, transaction: &Transaction) -> Option<Refused> {
         for precondition in &transaction.preconditions {
             match precondition {
@@ -313,7 +313,8 @@ fn of(resource: &GroupResource, objects: &Objects) -> Objects {
         .collect()
 }
 
-/// Every kept revision is unchanged, and a watcher from there arrives at the present.
+/// Asserts that every retained revision is unchanged, and that a watcher starting there reaches the
+/// current state.
 #[track_caller]
 fn assert_past_holds(view: &View, past: &[Model]) {
     let present = &past.last().unwrap().objects;

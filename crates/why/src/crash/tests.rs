@@ -1,5 +1,5 @@
-//! The files in `data` are the whole logs of real guests on a node. `tests/e2e/language_jobs.rs`
-//! compiles and crashes others.
+//! The files in `data` are complete logs of real guests on a node. `tests/e2e/language_jobs.rs`
+//! compiles and crashes more programs.
 
 use super::*;
 

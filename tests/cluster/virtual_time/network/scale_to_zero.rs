@@ -1,4 +1,4 @@
-//! Deployments that stop without clients, and the connections that start them again.
+//! Deployments that scale to zero without clients, and the connections that wake them.
 
 use coracle_test_targets::needs_wasm_targets;
 use tokio::time::sleep;

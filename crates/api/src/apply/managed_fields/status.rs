@@ -1,5 +1,5 @@
-//! The record of a write that changes only `status`. Entries that own nothing there keep their
-//! text.
+//! A fast path that tracks field ownership for writes that change only `status`. Entries that own
+//! no status fields are copied without being fully decoded.
 
 use std::collections::BTreeMap;
 
@@ -10,14 +10,14 @@ use crate::codec::fields::{items, parse};
 use crate::schema::{Schema, TypeId};
 use crate::{Fields, Outline, canonical_json};
 
-/// An entry without the fields that it owns.
+/// Selects everything in an entry except the fields that it owns.
 const HEAD: Fields = Fields::Except(&[("fieldsV1", Fields::Nothing)]);
 
-/// The text of `metadata.managedFields` that [`super::track_update`] makes of the stored text
-/// `record`.
+/// Computes the same `metadata.managedFields` as [`super::track_update`], directly from the stored
+/// JSON in `record`.
 ///
-/// `live` and `new` hold only `status`. `None` leaves the write to that function: the record is
-/// empty, invalid, long, or has other versions.
+/// `live` and `new` hold only `status`. Returns `None` if the caller must fall back to that
+/// function because the record is empty, invalid or long, or uses other versions.
 pub fn track_status(
     schema: &Schema,
     type_id: TypeId,
@@ -36,14 +36,16 @@ pub fn track_status(
     if own.is_empty() {
         return Some(record.to_vec());
     }
+    // The write may add an entry. At the limit that would merge old entries, which needs the full
+    // path.
     let texts = items(record)
         .ok()
         .filter(|texts| (1..UPDATE_ENTRIES_MAX).contains(&texts.len()))?;
     let mut concerned = Managed::default();
     let mut written = Vec::new();
     for (index, text) in texts.into_iter().enumerate() {
-        // The word is in each entry of the subresource, and in each that owns `f:status`. A false
-        // match costs only time.
+        // This substring occurs in every entry of the subresource and in every entry that owns
+        // `f:status`. A false match only costs time.
         let is_concerned = std::str::from_utf8(text).ok()?.contains("status\"");
         let value = if is_concerned {
             parse(text)

@@ -1,4 +1,4 @@
-//! Applies: merging, pruning, conflicts, refusals.
+//! Tests of merging, pruning, conflicts and rejected applies.
 
 use super::*;
 
@@ -288,7 +288,7 @@ fn a_null_takes_a_value_away_and_says_nothing_of_what_merges() {
     config["spec"]["replicas"] = Value::Null;
     config["metadata"]["labels"] = Value::Null;
     let applied = kind.apply(Some(&live), &config, "m1").unwrap();
-    // The decoder behind it leaves the field out, and the defaults give it a value again.
+    // The decoder then omits the field, and defaulting gives it a value again.
     assert_eq!(
         applied["spec"].get("replicas"),
         Some(&Value::Null),
@@ -464,8 +464,8 @@ fn a_status_in_a_configuration_of_the_object_is_not_owned() {
     );
 }
 
-/// An object that client-side apply made: `kubectl` owns everything by updates, and the annotation
-/// has its configuration.
+/// An object created by client-side apply: `kubectl` owns everything through updates, and the
+/// annotation holds its configuration.
 fn client_side_applied(data: &Value) -> Value {
     let mut object = config_map(data.clone());
     let last = format!("{}\n", config_map(data.clone()));

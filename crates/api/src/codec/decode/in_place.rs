@@ -1,5 +1,5 @@
-//! Strict decoding of a value that the caller owns. Its maps and texts stay in place, and the
-//! visitor reads all rare shapes.
+//! Strict decoding of an owned value. Maps and strings are reused in place, and less common shapes
+//! fall back to the visitor.
 
 use serde::de::DeserializeSeed as _;
 use serde_json::Value;
@@ -8,8 +8,8 @@ use super::Strictness;
 use super::visit::{Context, ITEMS_MAX, Seed, fill, is_dropped, zero};
 use crate::schema::{Schema, Shape, TypeId};
 
-/// The result of [`super::decode_value`] under [`Strictness::Strict`], without a copy. After
-/// `None`, that function names the fault.
+/// Like [`super::decode_value`] with [`Strictness::Strict`], but without copying. If this returns
+/// `None`, call that function to get the error.
 pub fn decode_owned(schema: &Schema, id: TypeId, mut value: Value) -> Option<Value> {
     let mut context = Context::new(schema, Strictness::Strict);
     decode(&mut context, &Shape::Object(id), &mut value)?;
@@ -25,6 +25,7 @@ fn decode(context: &mut Context<'_>, shape: &Shape, value: &mut Value) -> Option
         (Shape::String, Value::String(_)) | (Shape::Boolean, Value::Bool(_)) => Some(()),
         (Shape::Object(id), Value::Object(object)) if !id.is_custom() => {
             let fields = &schema.get(*id).fields;
+            // `retain` cannot stop early, so remember a failure and skip the remaining fields.
             let mut valid = true;
             object.retain(|name, child| {
                 let field = fields

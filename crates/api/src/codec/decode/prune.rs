@@ -1,8 +1,8 @@
 //! The visitor for custom resources: it drops unknown fields and keeps every other value as the
 //! client sent it.
 //!
-//! A value of the wrong type is no decoding error here: validation refuses it with 422. Only
-//! metadata has Go's types.
+//! A value of the wrong type is not a decoding error here, because validation rejects it with 422.
+//! Only metadata is decoded with Go's types.
 
 use std::fmt;
 
@@ -22,6 +22,7 @@ impl<'de> DeserializeSeed<'de> for Pruned<'_, '_, '_> {
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Value, D::Error> {
         match self.shape {
+            // Built-in types inside a custom resource, such as its metadata, are decoded strictly.
             Shape::Object(id) if !id.is_custom() => {
                 Seed::new(self.context, self.shape).deserialize(deserializer)
             }
@@ -50,6 +51,7 @@ impl<'de> Visitor<'de> for Pruned<'_, '_, '_> {
     }
 
     fn visit_u64<E>(self, number: u64) -> Result<Value, E> {
+        // Kubernetes decodes integers beyond `int64` as floats.
         Ok(i64::try_from(number).map_or_else(|_| Value::from(number as f64), Value::from))
     }
 

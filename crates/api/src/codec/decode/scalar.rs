@@ -1,4 +1,4 @@
-//! Scalars that are texts with rules: quantities, times, base64. Errors are worded as Go's.
+//! Scalars that are encoded as strings: quantities, times and base64. Errors use Go's wording.
 
 use base64::Engine as _;
 use base64::alphabet::STANDARD;
@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use crate::Quantity;
 
-/// A number as Go writes a `float64`: a whole one has no fraction, so `2.0` reads back as the
+/// Converts a number as Go writes a `float64`. A whole number has no fraction, so `2.0` becomes the
 /// integer 2.
 pub fn float(number: f64) -> Value {
     if number.fract() == 0.0 && number.abs() < i64::MAX as f64 {
@@ -25,6 +25,8 @@ pub(super) fn quantity(text: &str) -> Result<Value, String> {
     Quantity::canonical(text)
         .map(Value::String)
         .map_err(|error| {
+            // Kubernetes has three different messages for an invalid quantity. Work out which one
+            // it would return.
             let unsigned = text.strip_prefix(['+', '-']).unwrap_or(text);
             let suffix = unsigned.trim_start_matches(|c: char| c.is_ascii_digit() || c == '.');
             let number = &unsigned[..unsigned.len() - suffix.len()];
@@ -40,8 +42,8 @@ pub(super) fn quantity(text: &str) -> Result<Value, String> {
         })
 }
 
-/// Go's `base64.StdEncoding`: padding is required, line ends are skipped, stray bits at the end are
-/// let through.
+/// Matches Go's `base64.StdEncoding`, which requires padding, skips line breaks and accepts nonzero
+/// trailing bits.
 const GO_BASE64: GeneralPurpose = GeneralPurpose::new(
     &STANDARD,
     GeneralPurposeConfig::new()
@@ -49,7 +51,7 @@ const GO_BASE64: GeneralPurpose = GeneralPurpose::new(
         .with_decode_padding_mode(DecodePaddingMode::RequireCanonical),
 );
 
-/// Checks base64 and rewrites it without line ends.
+/// Validates base64 and re-encodes it without line breaks.
 pub(super) fn base64(text: &str) -> Result<Value, String> {
     let joined: String;
     let compact = if text.contains(['\r', '\n']) {
@@ -67,8 +69,8 @@ pub(super) fn base64(text: &str) -> Result<Value, String> {
     }
 }
 
-/// The byte that Go's decoder complains of: the first that does not belong, or the start of a last
-/// group that is cut short.
+/// Returns the offset that Go's decoder reports: the first invalid byte, or the start of a
+/// truncated final group.
 fn corrupt_byte(text: &str) -> usize {
     let is_digit = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'+' || byte == b'/';
     let mut bytes = text
@@ -97,12 +99,12 @@ fn corrupt_byte(text: &str) -> usize {
 
 const RFC3339: &str = "2006-01-02T15:04:05Z07:00";
 const RFC3339_MICRO: &str = "2006-01-02T15:04:05.000000Z07:00";
-/// The length of a time in microseconds, without its zone.
+/// The length of a time with microsecond precision, excluding its zone.
 const MICRO_LENGTH: usize = "2006-01-02T15:04:05.000000".len();
 /// Go's zero time.
 const ZERO_TIME: DateTime = date(1, 1, 1).at(0, 0, 0, 0);
 
-/// `metav1.Time`: cut to seconds, in UTC.
+/// Normalizes a `metav1.Time` by truncating it to seconds and converting it to UTC.
 pub(super) fn time(text: &str) -> Result<Value, String> {
     let time = read_time(text, RFC3339, Fraction::Any)?;
     // A valid time of this length has neither a fraction nor an offset, so it is canonical.
@@ -114,7 +116,7 @@ pub(super) fn time(text: &str) -> Result<Value, String> {
     }))
 }
 
-/// `metav1.MicroTime`: exactly six digits of a second, in UTC.
+/// Normalizes a `metav1.MicroTime` to UTC with exactly six fractional digits.
 pub(super) fn micro_time(text: &str) -> Result<Value, String> {
     let time = read_time(text, RFC3339_MICRO, Fraction::Micro)?;
     Ok(time.map_or(Value::Null, |time| Value::String(format!("{time:.6}Z"))))
@@ -137,8 +139,8 @@ enum TimeError {
     Extra { at: usize },
 }
 
-/// Reads a time as Go's `time.Parse` does, in UTC and in the years 0 to 9999; `None` is Go's zero
-/// time.
+/// Parses a time like Go's `time.Parse` and converts it to UTC. Only the years 0 to 9999 are valid.
+/// Returns `None` for Go's zero time.
 fn read_time(text: &str, layout: &str, fraction: Fraction) -> Result<Option<DateTime>, String> {
     match scan_time(text.as_bytes(), fraction) {
         Ok(()) => {
@@ -160,8 +162,8 @@ fn read_time(text: &str, layout: &str, fraction: Fraction) -> Result<Option<Date
     }
 }
 
-/// The time of a text that has the form of one. `jiff::Timestamp` ends a day too early: clients
-/// write 9999-12-31 for "never".
+/// Converts a well-formed time to UTC. The range of `jiff::Timestamp` ends a day too early for
+/// this, because clients write 9999-12-31 to mean "never".
 fn utc(text: &str) -> Option<DateTime> {
     let (local, offset) = if let Some(local) = text.strip_suffix('Z') {
         (local, SignedDuration::ZERO)
@@ -177,7 +179,8 @@ fn utc(text: &str) -> Option<DateTime> {
             }),
         )
     };
-    // Go takes any number of digits; of a second nothing below a microsecond is ever written.
+    // Go accepts any number of fractional digits, but nothing finer than a microsecond is ever
+    // written.
     let local = local.get(..MICRO_LENGTH).unwrap_or(local);
     let time = local.parse::<DateTime>().ok()?;
     let time = if offset.is_zero() {
@@ -188,7 +191,8 @@ fn utc(text: &str) -> Option<DateTime> {
     (time.year() >= 0).then_some(time)
 }
 
-/// Walks the layout. Offsets are character boundaries, because everything before them is ASCII.
+/// Checks the input against the layout. Offsets in errors are character boundaries, because
+/// everything before them is ASCII.
 fn scan_time(bytes: &[u8], fraction: Fraction) -> Result<(), TimeError> {
     const PARTS: [(&str, usize, &str, u32, u32, &str); 6] = [
         ("", 4, "2006", 0, 9999, "year"),
@@ -213,6 +217,7 @@ fn scan_time(bytes: &[u8], fraction: Fraction) -> Result<(), TimeError> {
         }
         at += width;
     }
+    // Go also accepts a comma before the fraction.
     let has_fraction = matches!(bytes.get(at), Some(b'.' | b','));
     match fraction {
         Fraction::Micro if has_fraction && digits(bytes, at + 1, 6).is_some() => at += 7,

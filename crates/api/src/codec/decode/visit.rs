@@ -14,28 +14,29 @@ use super::prune::Pruned;
 use super::{DecodeError, Decoded, Strictness, scalar};
 use crate::schema::{Field, Schema, Shape, TypeId};
 
-/// How many unknown and duplicate fields are reported, as in Kubernetes.
+/// The maximum number of unknown and duplicate fields to report, as in Kubernetes.
 const PROBLEMS_MAX: usize = 100;
-/// Items of all lists of a body. Three bytes of JSON make an item, which takes up to a kilobyte
-/// once it is decoded.
+/// The maximum total number of list items in a body. Three bytes of JSON are enough for an item
+/// that takes up to a kilobyte once it is decoded.
 pub(super) const ITEMS_MAX: usize = 100_000;
 
-/// The state of reading a body.
+/// The state of the decoder while it reads a body.
 pub(super) struct Context<'s> {
     pub(super) schema: &'s Schema,
     reports: bool,
-    /// Where the value stands, as in `.spec.containers[0]`; kept only where it is reported.
+    /// The current path, such as `.spec.containers[0]`. It is only tracked if problems are
+    /// reported.
     pub(super) path: String,
-    /// The names of the fields on the way, without indexes and map keys, as Go's errors have them.
+    /// The field names along the current path, without indexes and map keys, as in Go's errors.
     fields: Vec<&'s str>,
-    /// The fields that the open objects have had so far, those of the innermost last.
+    /// The fields seen so far in all open objects, with those of the innermost object last.
     seen: Vec<&'s Field>,
     /// The struct that the last of `fields` belongs to.
     parent: Option<TypeId>,
     problems: Vec<String>,
-    /// How many items of lists were read.
+    /// The number of list items read so far.
     pub(super) items: usize,
-    /// Why reading stopped, where it was not the syntax.
+    /// The reason why decoding stopped, unless it was a syntax error.
     failure: Option<String>,
 }
 
@@ -97,6 +98,7 @@ impl<'s> Context<'s> {
     pub(super) fn enter_item(&mut self, index: usize) {
         if self.reports {
             self.path.push('[');
+            // Most lists are short, so avoid allocating a string for a single digit.
             if index < 10 {
                 self.path.push(char::from(b'0' + index as u8));
             } else {
@@ -119,7 +121,7 @@ impl<'s> Context<'s> {
         }
     }
 
-    /// The Go type of the value that is read, as Go's errors print it.
+    /// The Go type of the current value, as it appears in Go's errors.
     fn expected(&self, shape: &Shape) -> String {
         let own = self
             .parent
@@ -144,7 +146,8 @@ impl<'s> Context<'s> {
     /// The Go type of a shape.
     fn go_type(&self, shape: &Shape) -> String {
         match shape {
-            // Times unmarshal themselves, by way of a text; `IntOrString` by way of a number.
+            // Times have custom unmarshalers that read a string. That of `IntOrString` reads a
+            // number.
             Shape::String | Shape::Duration | Shape::Time | Shape::MicroTime => "string".into(),
             Shape::IntOrString => "int32".into(),
             Shape::Bytes => "[]uint8".into(),
@@ -165,7 +168,7 @@ impl<'s> Context<'s> {
     }
 }
 
-/// The Go types of texts that have one of their own, by type and field.
+/// The named Go types of string fields that have one, keyed by type and field.
 static OWN_TYPES: LazyLock<BTreeMap<&str, &str>> = LazyLock::new(|| {
     let lines = include_str!("go_types.tsv")
         .lines()
@@ -173,7 +176,7 @@ static OWN_TYPES: LazyLock<BTreeMap<&str, &str>> = LazyLock::new(|| {
     lines.filter_map(|line| line.split_once('\t')).collect()
 });
 
-/// An object's key, borrowed from the text where that is possible.
+/// An object key, borrowed from the input where possible.
 pub(super) struct Key<'de>(pub(super) Cow<'de, str>);
 
 impl<'de> Deserialize<'de> for Key<'de> {
@@ -212,7 +215,7 @@ impl<'c, 's, 'p> Seed<'c, 's, 'p> {
     }
 
     fn mismatch<T, E: serde::de::Error>(self, found: &str) -> Result<T, E> {
-        // A quantity unmarshals itself: a value of any wrong type fails like an invalid text.
+        // A quantity has a custom unmarshaler, so any wrong type fails like an invalid string.
         let text = match self.shape {
             Shape::Quantity => crate::quantity::ParseQuantityError.to_string(),
             shape => self.context.mismatch(found, &self.context.expected(shape)),
@@ -221,6 +224,8 @@ impl<'c, 's, 'p> Seed<'c, 's, 'p> {
     }
 
     fn fail<T, E: serde::de::Error>(self, text: String) -> Result<T, E> {
+        // serde adds a position to custom errors, so keep Go's exact message in the context. The
+        // returned error only stops the decoder.
         self.context.failure = Some(text);
         Err(E::custom("the value is not of its type"))
     }
@@ -328,6 +333,7 @@ impl<'de> Visitor<'de> for Seed<'_, '_, '_> {
             context.path.truncate(length);
             match next {
                 None => return Ok(Value::Array(items)),
+                // Go decodes a null item as the zero value, so the list keeps its length.
                 Some(Value::Null) => items.push(zero(context.schema, item)),
                 Some(value) => items.push(value),
             }
@@ -344,8 +350,7 @@ impl<'de> Visitor<'de> for Seed<'_, '_, '_> {
         match self.shape {
             Shape::Object(id) => read_object(self.context, *id, map),
             Shape::ObjectOr(id) => {
-                // Kubernetes reads these with a decoder that is not strict, and published
-                // definitions rely on that.
+                // Kubernetes decodes these without strict checks, and published CRDs rely on that.
                 let reports = std::mem::replace(&mut self.context.reports, false);
                 let object = read_object(self.context, *id, map);
                 self.context.reports = reports;
@@ -374,6 +379,7 @@ fn read_object<'de, A: MapAccess<'de>>(
             map.next_value::<IgnoredAny>()?;
             continue;
         };
+        // Check `seen` rather than `object`, which lacks the fields that were dropped.
         if context.seen[outer..]
             .iter()
             .any(|other| std::ptr::eq(*other, field))
@@ -389,6 +395,7 @@ fn read_object<'de, A: MapAccess<'de>>(
         context.fields.pop();
         context.path.truncate(length);
         if is_dropped(schema, id, field, &value) {
+            // The last duplicate wins, so also remove any earlier value.
             object.remove(&field.name);
         } else {
             object.insert(field.name.clone(), value);
@@ -424,13 +431,13 @@ fn read_map<'de, A: MapAccess<'de>>(
     Ok(Value::Object(object))
 }
 
-/// Whether an object loses a field that has this decoded value.
+/// Whether a field with this decoded value is removed from its object.
 pub(super) fn is_dropped(schema: &Schema, id: TypeId, field: &Field, value: &Value) -> bool {
     value.is_null() || field.off || (is_omitted(field, value) && !stays_empty(schema, id, field))
 }
 
-/// Whether Go's `omitempty` leaves a value out. Pointers are left out only when nothing was given;
-/// structs never are, but for `IntOrString`: a zero `targetPort` means that none was given.
+/// Whether Go's `omitempty` omits a value. Pointers are omitted only when nil. Structs are never
+/// omitted, except for `IntOrString`, because a zero `targetPort` means that none was given.
 fn is_omitted(field: &Field, value: &Value) -> bool {
     if !field.omit_empty || field.pointer {
         return false;
@@ -448,8 +455,8 @@ fn is_omitted(field: &Field, value: &Value) -> bool {
     }
 }
 
-/// Whether defaulting must tell an empty list from an absent one. Validation then refuses the empty
-/// list, so no object stores it.
+/// Whether defaulting must distinguish an empty list from an absent one. Validation then rejects
+/// the empty list, so it is never stored.
 fn stays_empty(schema: &Schema, id: TypeId, field: &Field) -> bool {
     field.name == "policies" && schema.get(id).short_name() == "HPAScalingRules"
 }
@@ -475,7 +482,7 @@ pub(super) fn fill(schema: &Schema, id: TypeId, object: &mut Map<String, Value>)
     }
 }
 
-/// Go's zero value of a shape, as it writes it.
+/// The JSON that Go writes for the zero value of a shape.
 pub(super) fn zero(schema: &Schema, shape: &Shape) -> Value {
     match shape {
         Shape::String | Shape::Bytes => Value::String(String::new()),

@@ -1,11 +1,10 @@
-//! Where the large parts of a stored body lie, so that readers jump over them.
+//! The positions of the large parts of a stored body, which let readers skip them without scanning.
 
 use std::ops::Range;
 
 use serde::de::IgnoredAny;
 
-/// The large parts of a body, as slices of it. Each is a whole object or list, or empty where it is
-/// unknown.
+/// Slices of the large parts of a body. Each is a whole object or list, or is empty if unknown.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Parts<'a> {
     pub(crate) metadata: &'a [u8],
@@ -25,7 +24,7 @@ impl Parts<'_> {
     }
 }
 
-/// The offsets of a body's [`Parts`]. The default knows none.
+/// The offsets of a body's [`Parts`]. In the default layout, all parts are unknown.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Layout {
     metadata: Range<u32>,
@@ -35,8 +34,8 @@ pub(crate) struct Layout {
 }
 
 impl Layout {
-    /// Checks a body's syntax, and finds its parts. `None` leaves the verdict on an unusual body to
-    /// a full parser.
+    /// Checks a body's syntax and finds its parts. Returns `None` for an unusual body, which a full
+    /// parser must then check.
     ///
     /// A part that equals its counterpart in `checked` needs no second check. The result does not
     /// depend on `checked`.
@@ -68,7 +67,7 @@ impl Layout {
         (end == body.len()).then_some(layout)
     }
 
-    /// The parts of the body that this layout was made of.
+    /// Returns the parts of `body`, which must be the body that this layout was computed from.
     pub(crate) fn parts<'a>(&self, body: &'a [u8]) -> Parts<'a> {
         let [metadata, managed, spec, status] =
             [&self.metadata, &self.managed, &self.spec, &self.status]
@@ -81,8 +80,8 @@ impl Layout {
         }
     }
 
-    /// The metadata's text before and behind the value of `managedFields`. Without that field, the
-    /// first text is all of it.
+    /// Returns the raw metadata before and after the value of `managedFields`. Without that field,
+    /// the first slice is the whole metadata.
     pub(crate) fn around_managed<'a>(&self, body: &'a [u8]) -> [&'a [u8]; 2] {
         let Range { start, end } = self.metadata;
         let gap = if self.managed.is_empty() {
@@ -98,13 +97,13 @@ fn cut(body: &[u8], start: u32, end: u32) -> &[u8] {
     &body[start as usize..end as usize]
 }
 
-/// Notes a part and gives its end; `None` when the field occurs twice.
+/// Records a part's span and returns its end. Returns `None` if the field occurs twice.
 fn record(span: &mut Range<u32>, start: usize, end: usize) -> Option<usize> {
     let before = std::mem::replace(span, u32::try_from(start).ok()?..u32::try_from(end).ok()?);
     before.is_empty().then_some(end)
 }
 
-/// Checks the value at a position, and gives its end.
+/// Validates the value at a position and returns its end.
 fn value_end(body: &[u8], at: usize) -> Option<usize> {
     let mut values =
         serde_json::Deserializer::from_slice(body.get(at..)?).into_iter::<IgnoredAny>();
@@ -112,8 +111,8 @@ fn value_end(body: &[u8], at: usize) -> Option<usize> {
     Some(at + values.byte_offset())
 }
 
-/// The end of an object that has fields, no spaces and no escapes in names. `field` gets each name
-/// and the start of its value.
+/// Returns the end of a nonempty object without whitespace or escapes in its field names. `field`
+/// receives each name and the start of its value, and returns the value's end.
 fn object_end(
     body: &[u8],
     mut at: usize,

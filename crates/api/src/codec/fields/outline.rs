@@ -1,4 +1,4 @@
-//! Changes a few fields of a stored object, and copies the text of the others.
+//! Edits a few fields of a stored object and copies the raw JSON of the others.
 
 use std::borrow::Cow;
 
@@ -8,8 +8,8 @@ use super::Parts;
 use super::reader::Reader;
 use crate::codec::canonical::write_value;
 
-/// One level of a canonical JSON object: the name and the text of each field. Callers name only
-/// fields that need no escapes.
+/// One level of a canonical JSON object: the name and raw JSON of each field. Callers must only use
+/// field names that need no escaping.
 #[derive(Debug, Default)]
 pub struct Outline<'a> {
     fields: Vec<(&'a [u8], Cow<'a, [u8]>)>,
@@ -17,12 +17,12 @@ pub struct Outline<'a> {
 }
 
 impl<'a> Outline<'a> {
-    /// The outline of a canonical text. A text that is no object has no fields.
+    /// Splits canonical JSON into its fields. Input that is not an object yields no fields.
     pub fn of(text: &'a [u8]) -> Self {
         Self::with(text, Parts::default())
     }
 
-    /// [`Self::of`], which jumps over the known parts of the text.
+    /// Like [`Self::of`], but skips the known `parts` without scanning them.
     pub(crate) fn with(text: &'a [u8], parts: Parts<'a>) -> Self {
         let mut fields = Vec::with_capacity(16);
         let read = Reader::with(text, parts)
@@ -34,7 +34,7 @@ impl<'a> Outline<'a> {
         }
     }
 
-    /// The text of a field.
+    /// Returns the raw JSON of a field.
     pub fn text(&self, name: &str) -> Option<&[u8]> {
         self.fields
             .iter()
@@ -49,21 +49,22 @@ impl<'a> Outline<'a> {
             .unwrap_or_default()
     }
 
-    /// The value of a field, null where it is absent.
+    /// Parses a field. Returns null if it is absent.
     pub fn value(&self, name: &str) -> Value {
         self.text(name)
             .and_then(|text| super::parse(text).ok())
             .unwrap_or_default()
     }
 
-    /// Gives a field a value.
+    /// Sets a field to a value.
     pub fn set(&mut self, name: &'a str, value: &Value) {
         let mut text = Vec::with_capacity(1024);
         write_value(value, &mut text);
         self.set_text(name, text);
     }
 
-    /// Gives a field a canonical text. A new field goes behind the last one with a smaller name.
+    /// Sets a field to canonical JSON. A new field is inserted after the last field with a smaller
+    /// name.
     pub fn set_text(&mut self, name: &'a str, text: Vec<u8>) {
         let name = name.as_bytes();
         if let Some((_, old)) = self.fields.iter_mut().find(|(known, _)| *known == name) {
@@ -78,7 +79,8 @@ impl<'a> Outline<'a> {
         }
     }
 
-    /// The text of the object. It has no spare capacity, because a body lives long.
+    /// Serializes the object. The buffer has no spare capacity, because stored bodies are
+    /// long-lived.
     pub fn into_text(self) -> Vec<u8> {
         let bytes: usize = self
             .fields

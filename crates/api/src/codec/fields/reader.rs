@@ -1,13 +1,14 @@
-//! The reader behind [`Fields`]: it walks over a JSON text, and builds only the selected fields.
+//! The reader that implements [`Fields`]. It scans JSON and builds only the selected fields.
 //!
-//! It does not check skipped parts. Use it for stored objects, and `serde_json` for outside input.
+//! Skipped parts are not validated. Use it for stored objects, and use `serde_json` for untrusted
+//! input.
 
 use serde::de::Error as _;
 use serde_json::{Error, Map, Value};
 
 use super::{Fields, Parts};
 
-/// A position in a JSON text.
+/// A cursor over serialized JSON.
 pub(super) struct Reader<'a> {
     text: &'a [u8],
     at: usize,
@@ -19,12 +20,12 @@ impl<'a> Reader<'a> {
         Self::with(text, Parts::default())
     }
 
-    /// A reader that jumps over the known parts of the text.
+    /// Creates a reader that skips the known `parts` without scanning them.
     pub(super) fn with(text: &'a [u8], parts: Parts<'a>) -> Self {
         Self { text, at: 0, parts }
     }
 
-    /// Reads a value as far as it is asked for; `None` when nothing of it is.
+    /// Reads the selected parts of a value. Returns `None` if nothing is selected.
     pub(super) fn value(&mut self, fields: Fields) -> Result<Option<Value>, Error> {
         match (fields, self.peek()?) {
             (Fields::Nothing, _) => self.raw().map(|_| None),
@@ -34,7 +35,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Nothing but space may follow.
+    /// Checks that only whitespace remains.
     pub(super) fn end(&mut self) -> Result<(), Error> {
         self.skip_space();
         if self.at == self.text.len() {
@@ -44,7 +45,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Skips a value, and gives its text.
+    /// Skips a value and returns its raw JSON.
     pub(super) fn raw(&mut self) -> Result<&'a [u8], Error> {
         let first = self.peek()?;
         let start = self.at;
@@ -56,12 +57,13 @@ impl<'a> Reader<'a> {
         Ok(&self.text[start..self.at])
     }
 
-    /// How many levels the rest of the text nests at most.
+    /// Returns the maximum nesting depth of the remaining input.
     pub(super) fn depth(&mut self) -> usize {
         let mut depth = 0_usize;
         let mut deepest = 0;
         while let Some(byte) = self.text.get(self.at) {
             match byte {
+                // Brackets inside strings do not count.
                 b'"' => {
                     if self.skip_text().is_err() {
                         break;
@@ -80,7 +82,7 @@ impl<'a> Reader<'a> {
         deepest
     }
 
-    /// Calls `each` with the name, without its quotes, and the text of each field of an object.
+    /// Calls `each` with the unquoted name and the raw value of each field of an object.
     pub(super) fn each_field(
         &mut self,
         mut each: impl FnMut(&'a [u8], &'a [u8]),
@@ -98,7 +100,7 @@ impl<'a> Reader<'a> {
         Ok(())
     }
 
-    /// The text of each item of a list.
+    /// Returns the raw JSON of each item in a list.
     pub(super) fn items(&mut self) -> Result<Vec<&'a [u8]>, Error> {
         self.skip_byte(b'[')?;
         let mut items = Vec::new();
@@ -132,6 +134,7 @@ impl<'a> Reader<'a> {
                 return Err(Error::custom("a field has no name"));
             }
             let name = self.raw()?;
+            // Match the raw name, so that only the names of selected fields are decoded.
             let below = fields.below(&name[1..name.len() - 1]);
             if self.peek()? != b':' {
                 return Err(Error::custom("a field has no value"));
@@ -163,7 +166,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Whether an object or an array ends here, or goes on behind a comma.
+    /// Consumes a comma or the `closing` bracket, and returns whether it was the bracket.
     fn is_last(&mut self, closing: u8) -> Result<bool, Error> {
         let next = self.peek()?;
         self.at += 1;
@@ -174,7 +177,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// The next byte that is no space.
+    /// Skips whitespace and returns the next byte without consuming it.
     fn peek(&mut self) -> Result<u8, Error> {
         self.skip_space();
         self.text.get(self.at).copied().ok_or_else(early)
@@ -204,14 +207,14 @@ impl<'a> Reader<'a> {
         Ok(())
     }
 
-    /// Skips a text from its quote to behind its quote.
+    /// Skips a string, including both quotes.
     fn skip_text(&mut self) -> Result<(), Error> {
         self.at = text_end(self.text, self.at + 1).ok_or_else(early)?;
         Ok(())
     }
 }
 
-/// The end of the object or list that a text starts with.
+/// Returns the end of the object or list at the start of `text`.
 fn brackets_end(text: &[u8]) -> Option<usize> {
     let mut at = 0_usize;
     let mut depth = 0_usize;
@@ -228,24 +231,26 @@ fn brackets_end(text: &[u8]) -> Option<usize> {
     }
 }
 
-/// The position behind the closing quote, from a position behind the opening one.
+/// Returns the position after a string's closing quote. `at` must be after the opening quote.
 #[inline]
 fn text_end(text: &[u8], mut at: usize) -> Option<usize> {
     loop {
         match quote_or_backslash(text, at)? {
             (found, b'"') => return Some(found + 1),
+            // Skip the backslash and the escaped byte, which may be a quote.
             (found, _) => at = found + 2,
         }
     }
 }
 
-/// The first quote or backslash at or behind a position: eight bytes at a time, as most of a stored
-/// object is text to skip.
+/// Finds the first quote or backslash at or after `at`. It checks eight bytes at a time, because
+/// most of a stored object consists of strings to skip.
 #[inline]
 fn quote_or_backslash(text: &[u8], mut at: usize) -> Option<(usize, u8)> {
     const ONES: u64 = u64::from_ne_bytes([1; 8]);
     const HIGHS: u64 = u64::from_ne_bytes([0x80; 8]);
-    // Its lowest high bit is that of the first zero byte; bits above may be wrong.
+    // The lowest set bit of the result marks the first zero byte. Higher bits may be false
+    // positives.
     let zeros = |word: u64| word.wrapping_sub(ONES) & !word & HIGHS;
     while let Some(word) = text.get(at..).and_then(<[u8]>::first_chunk::<8>) {
         let word = u64::from_le_bytes(*word);
@@ -262,7 +267,7 @@ fn quote_or_backslash(text: &[u8], mut at: usize) -> Option<(usize, u8)> {
     Some((at + offset, rest[offset]))
 }
 
-/// The value of a text that one was found in; a text without escapes needs no parser.
+/// Decodes a raw JSON value. A string without escapes bypasses the parser.
 fn decode(raw: &[u8]) -> Result<Value, Error> {
     if let [b'"', inside @ .., b'"'] = raw
         && !inside.contains(&b'\\')

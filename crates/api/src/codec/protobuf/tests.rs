@@ -3,7 +3,7 @@ use serde_json::json;
 
 use super::*;
 
-/// A message under construction. It imitates a client's encoder, from the same table.
+/// Builds a message as a client's encoder would, using the same schema table.
 #[derive(Default)]
 struct Writer(Vec<u8>);
 
@@ -158,8 +158,7 @@ fn decode(type_name: &str, body: &[u8]) -> Result<Value, ProtobufError> {
     Envelope::open(body)?.decode(&schema, id)
 }
 
-/// Writes a value as a client would, and reads it back: the result equals that of the same value in
-/// JSON.
+/// Asserts that a value encoded as protobuf decodes to the same result as its JSON form.
 #[track_caller]
 fn round_trip(type_name: &str, api_version: &str, value: Value) {
     let schema = Schema::builtin();

@@ -4,7 +4,7 @@
 
 use super::ProtobufError;
 
-/// The largest field number there is.
+/// The largest field number that protobuf allows.
 const FIELD_NUMBER_MAX: u64 = (1 << 29) - 1;
 
 /// The payload of a field.
@@ -57,7 +57,7 @@ impl<'a> Payload<'a> {
         }
     }
 
-    /// A message is written as bytes are.
+    /// Returns a nested message, which has the same wire type as bytes.
     pub(super) fn message(&self, field: &str) -> Result<&'a [u8], ProtobufError> {
         self.bytes(field)
     }
@@ -84,7 +84,7 @@ impl<'a> Reader<'a> {
         self.rest.is_empty()
     }
 
-    /// The next field's number and payload; `None` at the end of the message.
+    /// Returns the next field's number and payload, or `None` at the end of the message.
     pub(super) fn next(&mut self) -> Result<Option<(u32, Payload<'a>)>, ProtobufError> {
         if self.is_empty() {
             return Ok(None);

@@ -1,16 +1,16 @@
-//! The places of a document's fields, for messages about them.
+//! The source positions of a document's fields, for use in error messages.
 
 use serde_saphyr::granit_parser::Event;
 
 use super::Position;
 use super::read::{parser, position};
 
-/// A value of a document, and the places of everything in it.
+/// A value in a document, with the positions of everything inside it.
 #[derive(Debug)]
 pub struct Outline {
-    /// Where its key begins, or the value itself if it has no key.
+    /// The start of the value's key, or of the value itself if it has no key.
     pub position: Position,
-    /// Its key; empty for an item of a list.
+    /// The value's key, or empty for a list item.
     key: String,
     /// A scalar's text.
     text: String,
@@ -18,7 +18,8 @@ pub struct Outline {
 }
 
 impl Outline {
-    /// Some JSON is no YAML to the parser. Everything in it then has the document's place.
+    /// Builds the outline. The YAML parser rejects some valid JSON, in which case every field gets
+    /// the document's position.
     pub(super) fn of(text: &str, origin: Position, start: Position) -> Self {
         let events = parser(text)
             .map_while(Result::ok)
@@ -36,8 +37,8 @@ impl Outline {
         }
     }
 
-    /// The next value; `None` at the end of its list or mapping. The first reading has bounded the
-    /// depth.
+    /// Reads the next value, or returns `None` at the end of a list or mapping. The recursion is
+    /// safe because the first parse has already limited the depth.
     fn next<'a>(events: &mut impl Iterator<Item = (Event<'a>, Position)>) -> Option<Self> {
         let (event, position) = events.next()?;
         let mut node = Self::at(position);
@@ -61,8 +62,9 @@ impl Outline {
         Some(node)
     }
 
-    /// The field of a path as the API server writes it: `spec.containers[0].image`, `data[a.txt]`
-    /// or `.spec.ports[port=80].name`. For an absent field the answer is the nearest one around it.
+    /// Finds a field by its path as the API server writes it: `spec.containers[0].image`,
+    /// `data[a.txt]` or `.spec.ports[port=80].name`. If the field is absent, returns its nearest
+    /// ancestor.
     pub fn find(&self, mut path: &str) -> &Self {
         let mut node = self;
         while let Some((child, rest)) = node.child(path.strip_prefix('.').unwrap_or(path)) {
@@ -74,7 +76,7 @@ impl Outline {
 
     fn child<'a>(&self, path: &'a str) -> Option<(&Self, &'a str)> {
         let Some(bracketed) = path.strip_prefix('[') else {
-            // A key may contain dots, so the longest one counts.
+            // A key may contain dots, so prefer the longest match.
             let keyed = self.children.iter().filter(|child| !child.key.is_empty());
             let rests = keyed.filter_map(|child| Some((child, path.strip_prefix(&*child.key)?)));
             let whole =
@@ -85,12 +87,14 @@ impl Outline {
         let child = match inner.parse::<usize>() {
             Ok(index) => self.children.get(index),
             Err(_) if inner.contains('=') => self.children.iter().find(|item| item.has_keys(inner)),
+            // Search from the end, because the last of duplicate keys wins.
             Err(_) => self.children.iter().rfind(|child| child.key == inner),
         };
         Some((child?, rest))
     }
 
-    /// Whether an item fits `port=80,protocol="TCP"`. A key that the item lacks has its default.
+    /// Whether an item matches keys such as `port=80,protocol="TCP"`. A key that the item lacks is
+    /// assumed to match its default.
     fn has_keys(&self, keys: &str) -> bool {
         keys.split(',')
             .filter_map(|pair| pair.split_once('='))

@@ -1,4 +1,4 @@
-//! From the parser's events to a value, within bounds.
+//! Builds a value from the parser's events, enforcing limits on size and depth.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,25 +10,25 @@ use serde_saphyr::granit_parser::{
 
 use super::{Document, Position, Source, YamlError, YamlProblem, is_blank, scalar};
 
-/// The levels of a document: those of a stored object, and of a `List` around it.
+/// The maximum depth of a document. It allows for a stored object and a `List` around it.
 const DEPTH_MAX: usize = 100;
-/// The bytes of all scalars of a text. An alias counts as a copy.
+/// The maximum total size of all scalars in the input. An alias counts as a copy.
 const SCALAR_BYTES_MAX: usize = 16 << 20;
-/// The repeated keys that a document reports.
+/// The maximum number of duplicate keys reported per document.
 const DUPLICATES_MAX: usize = 8;
-/// Each repair reads its document again. All repairs together may read the text this many times, or
-/// this many bytes.
+/// Each repair parses its document again. In total, repairs may read the input this many times, or
+/// [`REPAIR_BYTES_MIN`] bytes if that is more.
 const REPAIR_READS_MAX: usize = 16;
 const REPAIR_BYTES_MIN: usize = 1 << 20;
 
-/// What a repeated key is.
+/// How to handle a duplicate key.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Duplicates {
     Refuse,
     Note,
 }
 
-/// What a text has used of its bounds.
+/// Tracks how much of its limits the input has used.
 #[derive(Clone, Copy)]
 pub(super) struct Budget {
     nodes_max: usize,
@@ -74,7 +74,7 @@ pub(super) fn json(
     budget: &mut Budget,
 ) -> Result<Document, YamlError> {
     let start = origin.after(&text[..text.len() - text.trim_start_matches(is_blank).len()]);
-    // A small text can become a large value, so the count comes first.
+    // A small input can become a large value, so count the nodes before parsing.
     let mut nodes = 1;
     let mut is_quoted = false;
     let mut is_escaped = false;
@@ -89,6 +89,7 @@ pub(super) fn json(
             line: error.line() as u64,
             column: error.column().max(1) as u64,
         });
+        // serde_json's message ends with a position within this piece, so cut that off.
         YamlError::new(
             at,
             error
@@ -109,7 +110,7 @@ pub(super) fn json(
     })
 }
 
-/// Reads one YAML document. Its value is null if it is empty.
+/// Reads one YAML document. An empty document has the value null.
 pub(super) fn yaml(
     text: &str,
     origin: Position,
@@ -119,6 +120,7 @@ pub(super) fn yaml(
     let mut text = Cow::Borrowed(text);
     loop {
         let (anchors, duplicates) = Default::default();
+        // Each attempt spends a copy of the budget, so that failed attempts are not counted twice.
         let mut reader = Reader {
             parser: parser(&text),
             origin,
@@ -164,7 +166,7 @@ pub(super) fn yaml(
     }
 }
 
-/// Rewrites a form that YAML 1.2 forbids and kubectl takes: `[cat, -]`, `"a"# comment` and
+/// Rewrites syntax that YAML 1.2 forbids but kubectl accepts: `[cat, -]`, `"a"# comment` and
 /// `"it\'s"`.
 fn repair(text: &str, error: &ScanError) -> Option<String> {
     let (before, rest) = text.split_at(text.char_indices().nth(error.marker().index())?.0);
@@ -254,7 +256,7 @@ impl<'a> Reader<'a> {
                 (Event::StreamEnd, _) => return Ok(found),
                 (event, _) if !event.is_node() => {}
                 (event, at) if found.0.is_null() => found = (self.node((event, at), 1)?, at),
-                // kubectl drops such a document silently.
+                // kubectl silently drops such a document, so report it rather than lose it.
                 (_, at) => return fault(at, "a document behind `...` needs a line `---`"),
             }
         }
@@ -271,9 +273,12 @@ impl<'a> Reader<'a> {
                 scalar::value(text, style, tag.as_deref()).map_err(|why| YamlError::new(at, why))?
             }
             Event::Alias(id) => {
+                // Anchors are registered once their value is complete, so a missing one is still
+                // being read.
                 let Some(anchored) = self.anchors.get(&id) else {
                     return fault(at, "an anchor contains itself");
                 };
+                // Charge for the copy before making it. This stops "billion laughs" inputs.
                 self.budget.spend(anchored.nodes, anchored.bytes, at)?;
                 if crate::is_deeper_than(&anchored.value, DEPTH_MAX + 1 - depth) {
                     return too_deep();
@@ -296,6 +301,7 @@ impl<'a> Reader<'a> {
         if let Some(id) = anchor {
             let nodes = self.budget.nodes - before.nodes;
             let bytes = self.budget.bytes - before.bytes;
+            // The anchor table holds its own copy of the value.
             self.budget.spend(nodes, bytes, at)?;
             self.anchors.insert(
                 id,
@@ -326,7 +332,7 @@ impl<'a> Reader<'a> {
             let next = self.event()?;
             let value = self.node(next, depth + 1)?;
             if is_merge {
-                // As in kubectl, `<<` replaces the keys above it, and the first of several sources
+                // As in kubectl, `<<` overrides the keys above it, and the first of several sources
                 // wins.
                 for source in if let Value::Array(sources) = value {
                     sources
@@ -344,6 +350,7 @@ impl<'a> Reader<'a> {
                 }
                 continue;
             }
+            // Overriding a merged key once is not a duplicate.
             if !merged.remove(&key) && map.contains_key(&key) {
                 if self.policy == Duplicates::Refuse {
                     return Err(YamlError::of(at, YamlProblem::DuplicateKey(key)).into());

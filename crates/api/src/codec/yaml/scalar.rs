@@ -1,4 +1,4 @@
-//! What a scalar means to kubectl.
+//! Interprets YAML scalars the way kubectl does.
 
 use std::borrow::Cow;
 
@@ -7,7 +7,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
 use serde_saphyr::granit_parser::{ScalarStyle, Tag};
 
-/// The value of a scalar. The error is a sentence.
+/// Returns the value of a scalar, or a message that says why it is invalid.
 pub(super) fn value(
     text: Cow<'_, str>,
     style: ScalarStyle,
@@ -42,7 +42,7 @@ pub(super) fn value(
     }
 }
 
-/// Whether a text means something else without quotes.
+/// Whether a string would be read as something else without quotes.
 pub(super) fn needs_quotes(text: &str) -> bool {
     is_not_finite(text) || plain(text).is_some()
 }
@@ -55,7 +55,7 @@ fn is_not_finite(text: &str) -> bool {
         )
 }
 
-/// The value of a scalar without quotes; `None` for a text.
+/// Interprets an unquoted scalar. Returns `None` if it is a string.
 fn plain(text: &str) -> Option<Value> {
     match text {
         "" | "~" | "null" | "Null" | "NULL" => Some(Value::Null),
@@ -93,6 +93,7 @@ fn integer(text: &str) -> Option<Value> {
         [b'0', ..] => (8, unsigned),
         _ => (10, unsigned),
     };
+    // `from_str_radix` accepts a leading `+`, which would allow a second sign.
     let size = u64::from_str_radix(digits, radix)
         .ok()
         .filter(|_| !digits.starts_with('+'))?;
@@ -103,7 +104,7 @@ fn integer(text: &str) -> Option<Value> {
     }
 }
 
-/// kubectl sends JSON, where `1.0` and `1e3` are whole numbers.
+/// Parses a float. kubectl sends JSON, in which `1.0` and `1e3` become integers.
 fn float(text: &str) -> Option<Value> {
     let number = text
         .parse::<f64>()

@@ -8,7 +8,7 @@ use super::scalar;
 
 /// Writes a value as one YAML document.
 pub fn to_string(value: &Value) -> String {
-    // Writing to memory fails for nothing that a JSON value can hold.
+    // Every JSON value can be represented in YAML, and writing to memory cannot fail.
     serde_saphyr::to_string(&Written(value)).expect("a JSON value is written as YAML")
 }
 
@@ -27,8 +27,8 @@ impl Serialize for Written<'_> {
     }
 }
 
-/// Whether kubectl may misread the library's form of a text. It takes a tab at the start of a block
-/// for indentation.
+/// Whether kubectl may misread a string as the library would write it. For example, kubectl treats
+/// a tab at the start of a block as indentation.
 fn is_misread(text: &str) -> bool {
     text.trim_start_matches('\n').starts_with('\t')
         || text.contains(['\u{85}', '\u{2028}', '\u{2029}'])

@@ -13,7 +13,7 @@ fn varint(mut number: u64, out: &mut Vec<u8>) {
     out.push(number as u8);
 }
 
-/// Appends `content` inside one message for each number, the outermost first.
+/// Appends `content`, wrapped in one length-delimited field per number, outermost first.
 fn nest(numbers: &[u64], content: &[u8], out: &mut Vec<u8>) {
     let Some((number, inner)) = numbers.split_first() else {
         return out.extend_from_slice(content);
@@ -25,7 +25,7 @@ fn nest(numbers: &[u64], content: &[u8], out: &mut Vec<u8>) {
     out.append(&mut message);
 }
 
-/// Appends an entry of a map: its name is field 1, and `numbers` lead to its value.
+/// Appends a map entry. Its name is field 1, and `numbers` is the field path to its value.
 fn named(number: u64, name: &str, numbers: &[u64], content: &[u8], out: &mut Vec<u8>) {
     let mut entry = Vec::new();
     nest(&[1], name.as_bytes(), &mut entry);
@@ -33,10 +33,12 @@ fn named(number: u64, name: &str, numbers: &[u64], content: &[u8], out: &mut Vec
     nest(&[number], &entry, out);
 }
 
-/// A message of the strings, lists of strings, booleans and integers of an object.
+/// Encodes the listed strings, string lists, booleans and integers of an object as a message.
 fn scalars(object: &Value, fields: &[(u64, &str)]) -> Vec<u8> {
     let mut out = Vec::new();
     for (number, name) in fields {
+        // This visits either the items of a list or a single value. The list itself matches neither
+        // case below.
         for value in list(&object[name]).iter().chain([&object[name]]) {
             if let Some(text) = value.as_str() {
                 nest(&[*number], text.as_bytes(), &mut out);
@@ -53,7 +55,7 @@ fn entries(map: &Value) -> impl Iterator<Item = (&String, &Value)> {
     map.as_object().into_iter().flatten()
 }
 
-/// An arbitrary value is YAML in gnostic, and JSON is YAML.
+/// Appends the `x-` extensions. gnostic stores arbitrary values as YAML, and JSON is valid YAML.
 fn extensions(number: u64, object: &Value, out: &mut Vec<u8>) {
     for (name, value) in entries(object).filter(|(name, _)| name.starts_with("x-")) {
         named(number, name, &[2, 2], value.to_string().as_bytes(), out);

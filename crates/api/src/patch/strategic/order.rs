@@ -1,12 +1,12 @@
-//! The order of a merged list: the patch's items in the patch's order, the server's own items where
-//! they stood before.
+//! Orders a merged list. The patch's items follow the patch's order, and items that only the server
+//! has keep their positions.
 
 use serde_json::Value;
 
 use super::{PATCH, key_of};
 use crate::patch::{PatchError, go_print};
 
-/// Whether two lists hold maps (or scalars); `None` when both are empty.
+/// Whether two lists hold maps rather than scalars. Returns `None` if both are empty.
 pub(super) fn hold_maps(left: &[Value], right: &[Value]) -> Result<Option<bool>, PatchError> {
     let Some(first) = left.first().or(right.first()) else {
         return Ok(None);
@@ -31,11 +31,11 @@ pub(super) fn hold_maps(left: &[Value], right: &[Value]) -> Result<Option<bool>,
     Ok(Some(first.is_object()))
 }
 
-/// Puts merged items in order: those that `wanted` names in its order, the others in the order of
-/// `before`.
+/// Sorts merged items. Items listed in `wanted` follow its order, and the others follow the order
+/// of `before`.
 ///
-/// Where both kinds meet, an item stays in front of another only if it stood in front of it in
-/// `before`. Otherwise the items of `wanted` come first. `key` is the merge key, empty for scalars.
+/// An unlisted item precedes a listed one only if it did so in `before`. Otherwise, the listed item
+/// comes first. `key` is the merge key, or empty for scalars.
 pub(super) fn arrange(
     merged: Vec<Value>,
     wanted: &[Value],
@@ -79,12 +79,12 @@ pub(super) fn arrange(
     Ok(out)
 }
 
-/// Checks that a patch's items stand in the order that `$setElementOrder` gives, which must name
-/// them all.
+/// Checks that `$setElementOrder` lists all of a patch's items, in the same order.
 pub(super) fn check(patch: &[Value], wanted: &[Value], key: &str) -> Result<(), PatchError> {
     if patch.is_empty() || wanted.is_empty() {
         return Ok(());
     }
+    // One iterator serves all items, so each search resumes after the previous match.
     let mut rest = wanted.iter();
     for item in patch.iter().filter(|item| item.get(PATCH).is_none()) {
         if !key.is_empty() {

@@ -1,10 +1,10 @@
-//! Admission of a Service's external addresses. A Service takes the traffic of every address in its
-//! `externalIPs` and in its load balancer's status (CVE-2020-8554). So only a user with a
-//! permission for the whole cluster may add one.
+//! Admission of a Service's external addresses. A Service captures the traffic to every address in
+//! its `externalIPs` and its load balancer status (CVE-2020-8554), so adding one requires a
+//! cluster-wide permission.
 //!
-//! Nodes ignore `loadBalancerIP`, so it needs no rule. A setting of the cluster refuses new
-//! `externalIPs` to every user, with the rule and the text of Kubernetes' admission plugin
-//! `DenyServiceExternalIPs`.
+//! Nodes ignore `loadBalancerIP`, so it needs no rule. A cluster setting can deny new `externalIPs`
+//! to all users, with the same rule and message as Kubernetes' `DenyServiceExternalIPs` admission
+//! plugin.
 
 use coracle_api::Status;
 use coracle_api::json::items;
@@ -12,16 +12,16 @@ use serde_json::Value;
 
 use crate::context::Context;
 
-/// The subresource of Services on which the verb `create` allows external addresses. It exists only
-/// in roles.
+/// The subresource of Services on which the verb `create` grants the use of external addresses. It
+/// exists only in roles.
 const PERMISSION: &str = "externalips";
 
-/// Judges a write of a valid object.
+/// Checks that the user may add the external addresses of a valid Service.
 ///
 /// # Errors
 ///
-/// 403 for a Service that gains an external address, or a port at its `externalIPs`, from a user
-/// without the permission.
+/// Returns 403 if a user without the permission adds an external address, or adds a port to a
+/// Service that has `externalIPs`.
 pub(super) fn admit(
     context: &mut Context<'_>,
     object: &Value,
@@ -37,6 +37,7 @@ pub(super) fn admit(
     let gains_address = gains(addresses, items(before, "externalIPs"), |a, b| a == b);
     let is_same_port =
         |a: &Value, b: &Value| a["port"] == b["port"] && a["protocol"] == b["protocol"];
+    // A new port on an existing external address captures new traffic, just as a new address does.
     let gains_port =
         !addresses.is_empty() && gains(items(spec, "ports"), items(before, "ports"), is_same_port);
     let [balanced, balanced_before] =
@@ -70,7 +71,7 @@ pub(super) fn admit(
     ))
 }
 
-/// Whether a list has an item that it lacked before.
+/// Whether `list` contains an item that `before` does not.
 fn gains(list: &[Value], before: &[Value], is_same: impl Fn(&Value, &Value) -> bool) -> bool {
     list.iter()
         .any(|item| !before.iter().any(|old| is_same(item, old)))

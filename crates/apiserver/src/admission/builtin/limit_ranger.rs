@@ -1,7 +1,6 @@
-//! Admission by LimitRanges: bounds for containers, pods and claims. The rules of pods apply the
-//! defaults.
+//! Enforces LimitRanges on containers, pods and claims. The pod strategy applies their defaults.
 //!
-//! Source of the messages: Kubernetes' admission plugin `LimitRanger`.
+//! The messages follow Kubernetes' `LimitRanger` admission plugin.
 
 use coracle_api::cluster::quota::pod_total;
 use coracle_api::json::{entries, items, text};
@@ -13,10 +12,10 @@ use serde_json::{Value, json};
 use crate::context::Context;
 
 const CLAIM: &str = "PersistentVolumeClaim";
-/// The most violations that one refusal lists.
+/// The maximum number of violations that one rejection lists.
 const SHOWN_MAX: usize = 32;
 
-/// Refuses with 403 a new or resized pod or claim that lies outside a range of its namespace.
+/// Rejects a new or resized pod or claim with 403 if it violates a LimitRange in its namespace.
 pub(super) fn admit(
     context: &mut Context<'_>,
     object: &Value,
@@ -50,6 +49,7 @@ pub(super) fn admit(
                 }
                 "Pod" if is_pod => messages.extend(violations(item, &resources_of_pod(spec))),
                 CLAIM if is_claim => {
+                    // Only the requests of a claim count, so its limits are left out.
                     messages.extend(violations(
                         item,
                         &json!({"requests": spec["resources"]["requests"]}),
@@ -99,7 +99,7 @@ fn violations(item: &Value, resources: &Value) -> Vec<String> {
         }][name]
     };
     for (field, bound_word) in [("min", "minimum"), ("max", "maximum")] {
-        // The first of the two must be stated.
+        // The first of the two is required. The second is checked only if it is set.
         let words = if field == "min" || kind == CLAIM {
             ["request", "limit"]
         } else {
@@ -125,6 +125,7 @@ fn violations(item: &Value, resources: &Value) -> Vec<String> {
                     .is_some_and(breaks)
             };
             if stated(words[0], name).is_null() {
+                // The double space matches Kubernetes' message.
                 found.push(format!("{}.  No {} is specified", rule(), words[0]));
             } else if let Some(word) = words.into_iter().find(is_outside) {
                 found.push(format!(

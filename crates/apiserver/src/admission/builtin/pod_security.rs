@@ -1,11 +1,10 @@
-//! Pod Security admission: the labels `pod-security.kubernetes.io/*` of a namespace restrict its
-//! pods.
+//! Pod Security admission: a namespace's `pod-security.kubernetes.io/*` labels restrict its pods.
 //!
-//! Pods that violate the level `enforce` are refused. Violations of `audit` go into the audit log,
-//! and those of `warn` to the client, also for objects that have a pod template. A setting of the
-//! cluster is the level to enforce in a namespace without that label.
+//! Pods that violate the `enforce` level are rejected. Violations of `audit` go to the audit log
+//! and violations of `warn` to the client; both also apply to objects with a pod template. A
+//! cluster setting gives the level to enforce in namespaces without an `enforce` label.
 //!
-//! Source of rules and texts: `k8s.io/pod-security-admission` 0.36.
+//! The rules and messages follow `k8s.io/pod-security-admission` 0.36.
 
 mod checks;
 mod policy;
@@ -21,8 +20,9 @@ use self::policy::{Level, LevelVersion, Policy};
 use crate::context::Context;
 use crate::error;
 
-/// How many pods a namespace's new level is held against at most. Kubernetes stops at 3,000 pods or
-/// after a second; here the request holds its thread meanwhile, for some 20 microseconds a pod.
+/// The maximum number of existing pods checked against a namespace's new level. Kubernetes stops at
+/// 3,000 pods or after a second. Here the check blocks the request's thread, for about 20
+/// microseconds per pod.
 const PODS_MAX: usize = 1000;
 /// Subresources of pods that do not change a pod's privileges.
 const IGNORED: [&str; 8] = [
@@ -37,18 +37,18 @@ const IGNORED: [&str; 8] = [
 ];
 
 const ENFORCED: &str = "pod-security.kubernetes.io/enforce-policy";
-/// The policy reported for a pod in an unrestricted namespace, for any version in its labels.
+/// The policy reported for a pod in an unrestricted namespace, whatever version its labels name.
 const NOTHING_ENFORCED: &str = "privileged:latest";
 const VIOLATIONS: &str = "pod-security.kubernetes.io/audit-violations";
 const ERROR: &str = "pod-security.kubernetes.io/error";
 
-/// Judges a write of a valid object.
+/// Applies Pod Security to a valid object.
 ///
 /// # Errors
 ///
-/// 403 for a pod that violates the level that its namespace enforces, 422 for a namespace whose
-/// labels name no level or version. 403 for a namespace whose level a user lowers without a role
-/// for the whole cluster.
+/// Returns 403 if a pod violates the level that its namespace enforces, or if a user without a
+/// cluster-wide role lowers a namespace's level. Returns 422 if a namespace's labels hold an
+/// invalid level or version.
 pub(super) fn admit(
     context: &mut Context<'_>,
     object: &Value,
@@ -94,6 +94,8 @@ pub(super) fn admit(
         }
         return Ok(());
     }
+    // An existing pod may predate a stricter level. Updates that keep its images must still
+    // succeed.
     if is_pod && old.is_some_and(|old| !changes_images(&object["spec"], &old["spec"])) {
         return Ok(());
     }
@@ -109,6 +111,7 @@ pub(super) fn admit(
             .annotations
             .push((ENFORCED.into(), policy.enforce.to_string()));
     }
+    // Audit comes before enforcement, so that the annotation is recorded for a rejected pod too.
     let audited = checks::violations(policy.audit, &pod);
     if !audited.is_empty() {
         let text = format!(
@@ -118,6 +121,7 @@ pub(super) fn admit(
         );
         context.annotations.push((VIOLATIONS.into(), text));
     }
+    // Only pods are rejected. An object with a pod template gets audit annotations and warnings.
     if is_pod {
         let found = checks::violations(policy.enforce, &pod);
         if !found.is_empty() {
@@ -146,8 +150,8 @@ pub(super) fn admit(
     Ok(())
 }
 
-/// The level to enforce in a namespace without the label. The cluster's add-ons in `kube-system`
-/// often need the node.
+/// Returns the level to enforce in a namespace without an `enforce` label. `kube-system` is exempt
+/// because cluster add-ons often need access to the node.
 fn default_level(context: &Context<'_>, namespace: &str) -> Level {
     if namespace == "kube-system" {
         Level::Privileged
@@ -156,8 +160,8 @@ fn default_level(context: &Context<'_>, namespace: &str) -> Level {
     }
 }
 
-/// Whether an update of a pod brings another image: of all that may change of a pod, only its
-/// images can matter.
+/// Whether a pod update changes an image. Images are the only mutable part of a pod that matters
+/// here.
 fn changes_images(new: &Value, old: &Value) -> bool {
     ["containers", "initContainers", "ephemeralContainers"]
         .into_iter()
@@ -187,7 +191,8 @@ fn admit_namespace(
     };
     let (policy, wrong) = of(object);
     let before = old.map(of);
-    // The subresources change labels, too.
+    // This check comes before the early return for subresources, because they can change labels
+    // too.
     if let Some((Policy { enforce, .. }, _)) = before
         && enforce.level != Level::Privileged
         && (policy.enforce.level < enforce.level || policy.enforce.version < enforce.version)
@@ -215,6 +220,7 @@ fn admit_namespace(
     let Some((before, _)) = before else {
         return Ok(());
     };
+    // Any change of version counts as stricter, because the checks differ between versions.
     let is_stricter = policy.enforce.version != before.enforce.version
         || policy.enforce.level > before.enforce.level;
     if policy.enforce != before.enforce && policy.enforce.level != Level::Privileged && is_stricter
@@ -225,8 +231,8 @@ fn admit_namespace(
     Ok(())
 }
 
-/// The violations of a namespace's new level by its pods. One pod of each controller goes first,
-/// because its siblings are much the same.
+/// Returns warnings about existing pods that violate a namespace's new level. One pod per
+/// controller is checked first, because its siblings are nearly identical.
 fn existing_pods(context: &Context<'_>, namespace: &str, standard: LevelVersion) -> Vec<String> {
     let mut first = Vec::new();
     let mut others = Vec::new();
@@ -273,7 +279,7 @@ fn existing_pods(context: &Context<'_>, namespace: &str, standard: LevelVersion)
     warnings
 }
 
-/// The violations of some pods, after the first pod's name.
+/// Formats the violations that a group of pods shares, prefixed with the first pod's name.
 fn line(reasons: &str, pods: &[&str]) -> String {
     let name = pods.iter().min().copied().unwrap_or_default();
     match pods.len() {

@@ -1,8 +1,8 @@
 //! Admission by ResourceQuotas.
 //!
-//! A write charges `status.used` of each quota in its own transaction, and the store checks the
-//! limit in log order. So concurrent writes never exceed a quota, and they do not conflict while it
-//! has room. The quota controller gives amounts back.
+//! A write charges each quota's `status.used` in its own transaction, and the store checks the
+//! limit in log order. Concurrent writes therefore never exceed a quota, and do not conflict while
+//! it has room. The quota controller releases amounts that are no longer used.
 
 use coracle_api::cluster::quota::{Quota, Usage};
 use coracle_api::json::{entries, items, text};
@@ -13,12 +13,12 @@ use serde_json::Value;
 
 use crate::context::Context;
 
-/// The charges for a new object, or for its growth since `old`.
+/// Returns the quota charges for a new object, or for its growth since `old`.
 ///
 /// # Errors
 ///
-/// 403 where a quota has no room or no `status.used` yet, or a container does not state an amount
-/// that a quota limits.
+/// Returns 403 if a quota has no room or no `status.used` yet, or if a container does not specify
+/// an amount that a quota limits.
 pub(super) fn charges(
     context: &Context<'_>,
     object: &Value,
@@ -51,6 +51,7 @@ pub(super) fn charges(
         let key = stored.key();
         let status = &value["status"];
         let names = names.iter().filter(|name| !status["hard"][name].is_null());
+        // Only new pods must specify every limited amount. An existing pod may predate the quota.
         let unstated: Vec<_> = names
             .clone()
             .filter(|_| old.is_none())
@@ -63,6 +64,7 @@ pub(super) fn charges(
                 unstated.join("; ")
             )));
         }
+        // If the quota did not cover the old object, the update is charged in full.
         let before = before.as_ref().filter(|before| quota.covers(before));
         let growth = |name: &String| {
             let had = before
@@ -73,6 +75,7 @@ pub(super) fn charges(
             (more > Quantity::ZERO).then(|| (name.clone(), more))
         };
         let amounts: Vec<_> = names.filter_map(growth).collect();
+        // This check uses the current view. The store repeats it when it applies the charge.
         check_room(&key.name, status, &amounts).map_err(forbidden)?;
         if !amounts.is_empty() {
             let amounts = amounts
@@ -88,8 +91,8 @@ pub(super) fn charges(
     Ok(charges)
 }
 
-/// `limits.cpu for: a,b`, where containers would escape a limit on CPU or memory by stating
-/// nothing.
+/// Names the containers that would evade a CPU or memory quota by specifying no amount, as in
+/// `limits.cpu for: a,b`.
 fn unstated(spec: &Value, name: &str) -> Option<String> {
     let (list, resource) = name.split_once('.').unwrap_or(("requests", name));
     let states =

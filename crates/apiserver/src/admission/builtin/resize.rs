@@ -1,4 +1,4 @@
-//! Admission of `pods/resize`: the sizes that the pod's node could never give.
+//! Admission of `pods/resize`, which rejects sizes that the pod's node could never provide.
 
 use coracle_api::json::{items, text};
 use coracle_api::resources::{NODES, PODS};
@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use crate::context::Context;
 
-/// Refuses a valid resize with 403 if the pod's node could never carry it out.
+/// Rejects a valid resize with 403 if the pod's node could never carry it out.
 ///
 /// Source: Kubernetes' admission plugins `PodResizeValidator` and `NodeDeclaredFeatureValidator`.
 pub(super) fn admit(

@@ -1,5 +1,5 @@
-//! MutatingAdmissionPolicies. Each mutation sees the object as the mutation before it left it, with
-//! defaults applied.
+//! MutatingAdmissionPolicies. Each mutation sees the result of the previous one, with defaults
+//! applied.
 
 use coracle_api::codec::decode::{Strictness, decode_value};
 use coracle_api::json::text;
@@ -12,14 +12,14 @@ use super::{Binding, Expression, INVOCATION_COST, Match, Misconfigured, Pass, de
 use crate::admission::{Attributes, Operation, Reinvocation};
 use crate::context::Context;
 
-/// The bytes of a mutated object at most, as of a request. Each mutation could double the object
-/// otherwise.
+/// The maximum size of a mutated object in bytes, the same as for a request. Without a limit, each
+/// mutation could double the object.
 const OBJECT_BYTES_MAX: usize = 3 << 20;
 
 #[derive(Debug)]
 pub(super) struct Mutation {
     expression: Expression,
-    /// Otherwise the result is an apply configuration.
+    /// Whether the expression yields a JSON patch rather than an apply configuration.
     is_json_patch: bool,
 }
 
@@ -41,12 +41,13 @@ impl Mutation {
     }
 }
 
-/// The link of the mutating chain.
+/// Runs the matching policies as a step of the mutating chain.
 pub(in crate::admission) fn mutate(
     context: &mut Context<'_>,
     attributes: &mut Attributes,
     reinvocation: &mut Reinvocation,
 ) -> Result<(), Status> {
+    // A deletion has no new object to mutate.
     if attributes.operation == Operation::Delete {
         return Ok(());
     }
@@ -95,7 +96,8 @@ fn denied(binding: &Binding, why: &str) -> String {
     )
 }
 
-/// The code is 403 with every reason, and the message does not name the object.
+/// Builds a rejection whose code is 403 whatever the reason, and whose message does not name the
+/// object.
 fn refusal(
     context: &Context<'_>,
     attributes: &Attributes,
@@ -142,7 +144,7 @@ impl Invocation<'_> {
         Ok(Some(changed))
     }
 
-    /// Applies the failure policy: an ignored error is `None`.
+    /// Applies the failure policy. An ignored error becomes `None`.
     fn unless_failed<T>(
         &self,
         context: &Context<'_>,
@@ -191,6 +193,8 @@ impl Invocation<'_> {
                 .map_err(|why| format!("error applying patch: {why}")),
             None => Err("the options of a connection take only a JSON patch".into()),
         });
+        // The object's size counts toward the cost even if the mutation failed, since converting
+        // and copying it is work too.
         let bytes = canonical_json(mutated.as_ref().unwrap_or(&versioned.object)).len();
         self.pass
             .spend(BUDGET - budget + INVOCATION_COST + bytes as u64)?;
@@ -217,7 +221,7 @@ impl Invocation<'_> {
     }
 }
 
-/// A `test` that fails leaves the whole patch out, without an error.
+/// Applies a JSON patch. A failed `test` operation skips the whole patch without an error.
 fn json_patch(object: &Value, operations: &Value) -> Result<Value, String> {
     match patch::json_patch_traced(object, operations) {
         Ok(patched) => Ok(patched),

@@ -1,4 +1,4 @@
-//! The parameters of policies: which objects a binding names.
+//! Policy parameters: finds the objects that a binding refers to.
 
 use std::sync::Arc;
 
@@ -11,8 +11,8 @@ use super::Misconfigured;
 use crate::context::Context;
 use crate::extension::custom::Custom;
 
-/// The stored parameters for a request in `namespace`. A policy or a binding without parameters
-/// gets one `None`.
+/// Returns the stored parameters for a request in `namespace`. A policy or binding without
+/// parameters gets a single `None`.
 pub(super) fn collect(
     context: &Context<'_>,
     kind: &Value,
@@ -42,6 +42,7 @@ pub(super) fn collect(
                 "cannot use namespaced paramRef in policy binding that matches cluster-scoped resources",
             );
         }
+        // A `paramRef` without a namespace refers to the namespace of the request.
         (true, "", namespace) | (true, namespace, _) => Some(namespace),
         (false, "", _) => None,
         (false, ..) => {
@@ -75,7 +76,8 @@ pub(super) fn collect(
     Ok(found.into_iter().cloned().map(Some).collect())
 }
 
-/// The value of `params`: a stored parameter in the version of the policy's `paramKind`.
+/// Returns the value of the `params` variable: a stored parameter converted to the version of the
+/// policy's `paramKind`.
 pub(super) fn read(
     context: &mut Context<'_>,
     kind: &Value,

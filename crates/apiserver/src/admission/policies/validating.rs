@@ -1,5 +1,5 @@
-//! ValidatingAdmissionPolicies. All matching policies run, for their warnings and annotations; the
-//! client gets the first denial.
+//! ValidatingAdmissionPolicies. All matching policies run, so that their warnings and annotations
+//! are recorded. The client receives the first denial.
 
 use std::collections::BTreeMap;
 
@@ -13,12 +13,12 @@ use super::{Binding, Expression, Match, Misconfigured, Pass, Policy, denial, par
 use crate::admission::{ANNOTATIONS_MAX, Attributes, annotate, warn};
 use crate::context::Context;
 
-/// Kubernetes ignores a longer result of a `messageExpression`. The server also cuts the text of an
-/// error here.
+/// The maximum length of a message. As in Kubernetes, a longer `messageExpression` result is
+/// ignored. Error messages are truncated to this length.
 const MESSAGE_BYTES_MAX: usize = 5 << 10;
-/// Kubernetes cuts the value of an audit annotation here.
+/// The length to which Kubernetes truncates the value of an audit annotation.
 const VALUE_BYTES_MAX: usize = 10 << 10;
-/// The different values of one audit annotation at most.
+/// The maximum number of distinct values of one audit annotation.
 const VALUES_MAX: usize = 16;
 const FAILURE_ANNOTATION: &str = "validation.policy.admission.k8s.io/validation_failure";
 
@@ -26,7 +26,7 @@ const FAILURE_ANNOTATION: &str = "validation.policy.admission.k8s.io/validation_
 pub(super) struct Validation {
     expression: Expression,
     message_expression: Option<Expression>,
-    /// The message where `message_expression` gives none.
+    /// The fallback for when `message_expression` yields no usable message.
     message: String,
     reason: Reason,
 }
@@ -68,7 +68,7 @@ impl Validation {
     }
 }
 
-/// A validation that is false, or an error under `failurePolicy: Fail`.
+/// A validation that evaluated to false, or an error under `failurePolicy: Fail`.
 struct Failure {
     /// The position of the validation. `None` denies the request regardless of the binding's
     /// actions.
@@ -87,10 +87,10 @@ impl Failure {
     }
 }
 
-/// The values of the audit annotations by their keys.
+/// The values of the audit annotations, by key.
 type Annotations = BTreeMap<String, Vec<String>>;
 
-/// The link of the validating chain.
+/// Runs the matching policies as a step of the validating chain.
 pub(in crate::admission) fn validate(
     context: &mut Context<'_>,
     attributes: &Attributes,
@@ -129,6 +129,8 @@ pub(in crate::admission) fn validate(
                     for failure in
                         evaluate(&pass, policy, &binding.policy, variables, &mut annotations)?
                     {
+                        // `or` is eager on purpose: `act` must record warnings and annotations even
+                        // after a denial.
                         denied = denied.or(act(context, binding, failure));
                     }
                 }
@@ -208,7 +210,8 @@ fn collect(annotations: &mut Annotations, key: String, value: &str) {
     }
 }
 
-/// Carries out the binding's actions. Returns the message and the reason of a denial.
+/// Carries out the binding's actions for a failure. If the request is denied, returns the message
+/// and reason.
 fn act(
     context: &mut Context<'_>,
     binding: &Binding,

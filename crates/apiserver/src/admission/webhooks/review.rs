@@ -1,4 +1,4 @@
-//! AdmissionReview of `admission.k8s.io`: the request that a webhook gets, and the checks of its
+//! AdmissionReview of `admission.k8s.io`: builds the request to a webhook and validates its
 //! response.
 
 use base64::Engine as _;
@@ -14,7 +14,7 @@ use crate::extension::webhook::Reply;
 
 const V1: &str = "admission.k8s.io/v1";
 const KIND: &str = "AdmissionReview";
-/// How many warnings and annotations of one response are looked at.
+/// The maximum number of warnings, and of annotations, read from one response.
 const NOTES_MAX: usize = 256;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,7 +23,7 @@ pub(super) enum Phase {
     Validating,
 }
 
-/// The body of a call.
+/// Builds the request body of a webhook call.
 pub(super) fn request(version: &str, uid: &str, versioned: &Versioned<'_>) -> Bytes {
     let mut review = json!({"kind": KIND, "apiVersion": format!("admission.k8s.io/{version}"), "request": versioned.request});
     review["request"]["uid"] = uid.into();
@@ -36,12 +36,12 @@ pub(super) fn request(version: &str, uid: &str, versioned: &Versioned<'_>) -> By
 #[derive(Debug)]
 pub(super) struct Verdict<'a> {
     response: &'a Value,
-    /// The operations of a JSON patch, at least one.
+    /// The operations of the JSON patch. The list is never empty.
     pub(super) patch: Option<Value>,
 }
 
 impl<'a> Verdict<'a> {
-    /// Reads a reply. An error counts as a failed call, which the failure policy decides about.
+    /// Parses a reply. An error counts as a failed call and is subject to the failure policy.
     pub(super) fn read(reply: &'a Reply, version: &str, phase: Phase) -> Result<Self, String> {
         let review = reply
             .body
@@ -83,8 +83,8 @@ impl<'a> Verdict<'a> {
             .filter_map(|(key, value)| Some((key, value.as_str()?)))
     }
 
-    /// The answer to the client, if the webhook denies the request. Without a code of failure it
-    /// is 400.
+    /// Returns the status for the client if the webhook denied the request. The code is 400 unless
+    /// the webhook gave an error code.
     pub(super) fn denial(&self, webhook: &str) -> Option<Status> {
         if self.response["allowed"] == true {
             return None;
@@ -118,7 +118,8 @@ fn has_patch(response: &Value) -> bool {
     !response["patch"].is_null() && response["patch"] != "" && response["patch"] != json!([])
 }
 
-/// Go reads bytes from base64 and from a list of numbers; kube-rs writes the latter.
+/// Decodes a patch. Go accepts bytes as base64 or as a list of numbers, and kube-rs sends the
+/// latter.
 fn operations(patch: &Value) -> Result<Vec<Value>, String> {
     let bytes = match patch {
         Value::String(text) => STANDARD
@@ -138,7 +139,7 @@ fn check(review: &Value, uid: &str, version: &str, phase: Phase) -> Result<(), S
     if !response.is_object() {
         return Err("webhook response was absent".into());
     }
-    // v1beta1 never required more.
+    // v1beta1 never required the remaining checks.
     if version != "v1" {
         return Ok(());
     }

@@ -1,5 +1,5 @@
-//! Whether aggregated API servers are available: a machine that says which ones to ask and which
-//! conditions to write.
+//! Tracks the availability of aggregated API servers. This state machine decides which servers to
+//! probe and which conditions to write.
 //!
 //! The reasons and messages are those of Kubernetes' availability controller.
 
@@ -20,34 +20,33 @@ use super::{ApiService, Backend};
 use crate::extension::webhook::WebhookOutcome;
 use crate::options::ServerOptions;
 
-/// How often a server that answers is asked again, as in Kubernetes.
+/// How often an available server is probed, as in Kubernetes.
 const PERIOD: Duration = Duration::from_secs(30);
-/// The pauses after failures.
+/// The delays between probes after a failure.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), PERIOD);
-/// How many failures in a row make an available server unavailable.
+/// The number of consecutive failures after which a server counts as unavailable.
 const FAILURES_MAX: u32 = 3;
 
-/// A GET of a version's discovery document. After a success the controller also asks for
+/// A GET of a version's discovery document. If it succeeds, the controller also requests
 /// [`Probe::OPENAPI`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Probe {
     name: String,
-    /// The server.
     pub backend: Backend,
     /// `/apis/<group>/<version>`.
     pub path: String,
 }
 
 impl Probe {
-    /// How long the driver waits for the answer.
+    /// How long the driver waits for the response.
     pub const TIMEOUT: Duration = Duration::from_secs(5);
-    /// The largest answer. An adapter for custom metrics lists thousands of resources.
+    /// The maximum size of a response. A custom metrics adapter can list thousands of resources.
     pub const ANSWER_BYTES_MAX: usize = 4 << 20;
 
-    /// The index of the OpenAPI documents of a server.
+    /// The path of a server's OpenAPI index.
     pub const OPENAPI: &str = "/openapi/v3";
 
-    /// The user that the driver names to the server.
+    /// Returns the user that the driver identifies as when it probes a server.
     pub fn user() -> UserInfo {
         UserInfo::admin("system:kube-aggregator")
     }
@@ -59,15 +58,15 @@ type Finding = (&'static str, String);
 #[derive(Debug)]
 struct Watched {
     backend: Backend,
-    /// When the last answer expires. A reconcile before then asks nothing, because every change of
-    /// any Service causes one.
+    /// When the next probe is due. Earlier reconciles send no probe, because every change to any
+    /// Service triggers a reconcile.
     due: Instant,
     backoff: Backoff,
     failures: u32,
     finding: Option<Finding>,
 }
 
-/// The checks of one member.
+/// The availability checks of one member.
 #[derive(Debug)]
 pub struct Checker {
     options: Arc<ServerOptions>,
@@ -76,7 +75,7 @@ pub struct Checker {
 }
 
 impl Checker {
-    /// A checker that keeps the discovery documents in `options`.
+    /// Creates a checker that stores discovery documents in `options`.
     pub fn new(options: Arc<ServerOptions>) -> Self {
         Self {
             options,
@@ -84,17 +83,19 @@ impl Checker {
         }
     }
 
-    /// The time until the next probe of an APIService; `None` while its Service leads nowhere.
+    /// Returns the time until an APIService's next probe, or `None` while its Service has no
+    /// endpoint.
     pub fn rest(&self, name: &str, now: Now) -> Option<Duration> {
         Some(self.watched.get(name)?.due.saturating_since(now.mono))
     }
 
-    /// The probe that is due for an APIService, and the request that updates its condition. Only
-    /// the leader makes the request.
+    /// Returns the probe that is due for an APIService, if any, and the request that updates its
+    /// condition. Only the leader sends that request.
     ///
-    /// The controller steps again after the probe, after [`Self::rest`], and after a change of the
-    /// object or of its Service.
+    /// The controller calls this again after the probe, after [`Self::rest`], and whenever the
+    /// APIService or its Service changes.
     pub fn step(&mut self, view: &View, name: &str, now: Now) -> (Option<Probe>, Option<Request>) {
+        // The entry is put back below only if the APIService still has a reachable backend.
         let known = self.watched.remove(name);
         let mut probe = None;
         let write = view
@@ -116,6 +117,8 @@ impl Checker {
                         failures: 0,
                         finding: None,
                     };
+                    // A changed backend starts from scratch, since earlier results say nothing
+                    // about it.
                     let known = known
                         .filter(|known| known.backend == *backend)
                         .unwrap_or_else(new);
@@ -136,7 +139,8 @@ impl Checker {
         (probe, write)
     }
 
-    /// Takes the answer to [`Probe::OPENAPI`]. A server without OpenAPI is available all the same.
+    /// Records the response to [`Probe::OPENAPI`]. A server without OpenAPI still counts as
+    /// available.
     pub fn described(&self, probe: &Probe, index: &Response) {
         if self
             .watched
@@ -149,8 +153,9 @@ impl Checker {
         }
     }
 
-    /// Takes the outcome of a probe.
+    /// Records the outcome of a probe.
     pub fn answered(&mut self, probe: &Probe, outcome: WebhookOutcome, now: Now) {
+        // Ignore the outcome if the backend changed while the probe was in flight.
         let Some(watched) = self
             .watched
             .get_mut(&probe.name)
@@ -188,7 +193,7 @@ impl Checker {
     }
 }
 
-/// Why a Service leads nowhere, as far as the objects tell.
+/// Returns the reason why a Service cannot be reached, as far as the stored objects show.
 fn unreachable(view: &View, endpoint: &Endpoint) -> Option<Finding> {
     let Endpoint::Service {
         namespace,
@@ -202,6 +207,7 @@ fn unreachable(view: &View, endpoint: &Endpoint) -> Option<Finding> {
     let Some(service) = view.typed::<Value>(&ObjectKey::new(SERVICES, namespace, name)) else {
         return Some(("ServiceNotFound", format!("{named} is not present")));
     };
+    // An ExternalName Service has no endpoints to check, so only a probe can tell.
     if service["spec"]["type"] == "ExternalName" {
         return None;
     }
@@ -242,7 +248,8 @@ fn unreachable(view: &View, endpoint: &Endpoint) -> Option<Finding> {
     (!slices.iter().any(serves)).then(missing)
 }
 
-/// The request that sets the condition `Available`, where it differs. Other conditions stay.
+/// Returns the request that sets the `Available` condition, or `None` if it is up to date. Other
+/// conditions are preserved.
 fn write(
     view: &View,
     service: &ApiService,

@@ -1,4 +1,4 @@
-//! Adds the groups of aggregated API servers to this server's own answers about `/apis`.
+//! Merges the groups of aggregated API servers into this server's responses for `/apis`.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -12,13 +12,13 @@ use serde_json::{Value, json};
 
 use super::{ApiService, local};
 
-/// How many resources of one version are kept.
+/// The maximum number of resources kept for one version.
 const RESOURCES_MAX: usize = 20_000;
-/// Kubernetes names a document by its SHA-512.
+/// The maximum length of a document's hash. Kubernetes uses SHA-512, in hexadecimal.
 const HASH_BYTES_MAX: usize = 128;
 
-/// The resources that aggregated API servers named when this member last asked, by the name of the
-/// APIService.
+/// The resources that each aggregated API server listed when this member last probed it, keyed by
+/// APIService name.
 #[derive(Debug, Default)]
 pub struct Documents(RwLock<BTreeMap<String, Document>>);
 
@@ -46,11 +46,13 @@ impl Documents {
         self.change(name, |document| document.resources = resources);
     }
 
-    /// Takes the server's answer to `/openapi/v3`.
+    /// Records the server's response to `/openapi/v3`.
     pub(super) fn insert_openapi(&self, name: &str, index: &Value) {
         let (version, group) = name.split_once('.').unwrap_or_default();
         let url = index["paths"][format!("apis/{group}/{version}")]["serverRelativeURL"].as_str();
         let hash = url.map(|url| url.split_once("hash=").unwrap_or_default().1);
+        // The hash comes from another server and ends up in a URL of this server's index, so it is
+        // sanitized.
         let hash = hash.map(|hash| {
             hash.chars()
                 .take_while(char::is_ascii_alphanumeric)
@@ -60,7 +62,8 @@ impl Documents {
         self.change(name, |document| document.openapi_hash = hash);
     }
 
-    /// `None` while the server is unavailable, or has not answered this member.
+    /// Returns the server's document, or `None` if the server is unavailable or has not yet
+    /// responded to this member.
     pub(super) fn of(&self, service: &ApiService) -> Option<Document> {
         let all = self.0.read().unwrap_or_else(PoisonError::into_inner);
         all.get(&service.name)
@@ -86,8 +89,8 @@ impl Documents {
     }
 }
 
-/// The path below `/openapi/v3/` of each version that an aggregated server has, with the hash of
-/// its document, if any.
+/// Returns the path under `/openapi/v3/` of each version that an aggregated server serves, with the
+/// hash of its document, if any.
 pub(crate) fn openapi_hashes(documents: &Documents, view: &View) -> Vec<(String, Option<String>)> {
     let entry = |service: Arc<ApiService>| {
         let hash = documents
@@ -101,8 +104,8 @@ pub(crate) fn openapi_hashes(documents: &Documents, view: &View) -> Vec<(String,
         .collect()
 }
 
-/// An APIResourceList in the aggregated form. Only values of the right type carry over: one bad
-/// entry would break every client.
+/// Converts an APIResourceList to the aggregated format. Only values of the right type are copied,
+/// because one bad entry would break every client.
 fn resources(list: &Value) -> Vec<Value> {
     let own = GroupVersion::parse(text(list, "groupVersion"));
     let (group, version) = own
@@ -132,6 +135,8 @@ fn resources(list: &Value) -> Vec<Value> {
         } else {
             "Cluster"
         };
+        // A subresource may be listed before its resource, or without it, so each entry starts as a
+        // placeholder.
         let resource = found.entry(name).or_insert_with(|| {
             let none = json!({"group": "", "version": "", "kind": ""});
             json!({"resource": name, "responseKind": none, "scope": scope, "singularResource": "", "verbs": []})
@@ -160,7 +165,8 @@ fn take_list(value: &mut Value) -> Vec<Value> {
     value.as_array_mut().map(std::mem::take).unwrap_or_default()
 }
 
-/// Answers a discovery path. `own` gives the answer of a server without aggregated ones.
+/// Serves a discovery path. `own` produces the response that this server would give without
+/// aggregated servers.
 pub(crate) fn merged(
     documents: &Documents,
     view: &View,
@@ -183,8 +189,10 @@ pub(crate) fn merged(
     if remote.is_empty() {
         return own(request);
     }
-    // One group is cut out of the older form of the whole list.
+    // A single group is extracted from the legacy format of the whole list.
     let accept = request.accept.clone().filter(|_| asked.is_none());
+    // The headers are dropped so that `own` cannot respond with 304. The ETag is checked below,
+    // against the merged body.
     let mut response = own(&Request {
         path: "/apis".into(),
         accept,
@@ -244,8 +252,8 @@ pub(crate) fn merged(
     })
 }
 
-/// A group with its own versions and those of `services`: in the aggregated form where `documents`
-/// are given.
+/// Builds a group from its local versions and those of `services`. The result is in the aggregated
+/// format if `documents` is given.
 fn group(
     name: &str,
     mut own: Vec<Value>,
@@ -266,6 +274,7 @@ fn group(
         .map(|version| (local::priorities(name).1, version))
         .chain(remote)
         .collect();
+    // The second sort is stable, so Kubernetes' version order breaks ties between equal priorities.
     versions.sort_by(|a, b| {
         version_priority(text(&a.1, "version")).cmp(&version_priority(text(&b.1, "version")))
     });

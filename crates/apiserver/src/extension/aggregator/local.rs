@@ -1,8 +1,8 @@
 //! The APIServices of the versions that this server serves itself.
 //!
-//! The server makes them up for GET and LIST, like the Leases of nodes, so that a start and a
-//! definition write nothing for them. The metrics have none: the chart of another metrics server
-//! must be able to create that name.
+//! The server derives them for GET and LIST, like node Leases, so that neither startup nor a new
+//! CRD has to write them. The metrics API has none, because the Helm chart of another metrics
+//! server must be able to create an APIService with that name.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use coracle_base::Rng;
 use coracle_store::View;
 use serde_json::json;
 
-/// The group of APIServices. It has no APIService, and discovery names it first.
+/// The API group of APIServices. It has no APIService itself, and comes first in discovery.
 const GROUP: &str = "apiregistration.k8s.io";
 /// `groupPriorityMinimum` of Kubernetes' own groups.
 const PRIORITIES: [(&str, i64); 21] = [
@@ -52,7 +52,7 @@ pub(super) fn priorities(group: &str) -> (i64, i64) {
         .map_or(CUSTOM, |(_, priority)| (*priority, of_version))
 }
 
-/// The entries that no stored APIService replaces.
+/// Returns the local APIServices that no stored APIService replaces.
 pub(crate) fn entries(view: &View) -> Vec<Arc<Object>> {
     // Local APIServices are as old as the cluster.
     let Some(origin) = view.object(&ObjectKey::new(NAMESPACES, "", "kube-system")) else {

@@ -1,8 +1,8 @@
-//! Garbage collection and the deletion of namespaces for the objects of aggregated API servers.
+//! Garbage collection and namespace deletion for the objects of aggregated API servers.
 //!
-//! One sweep lists the metadata of those objects, then makes the requests that the controllers
-//! would make for stored objects. The lists are no snapshot. So an owner counts as gone only after
-//! a GET of it, and every write has preconditions.
+//! A sweep lists the metadata of those objects, then sends the requests that the controllers would
+//! send for stored objects. The lists are not a consistent snapshot, so an owner counts as deleted
+//! only after a GET confirms it, and every write has preconditions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -22,12 +22,12 @@ use serde_json::{Value, json};
 use super::ApiService;
 use crate::options::ServerOptions;
 
-/// How many pages of 500 objects one sweep reads.
+/// The maximum number of 500-object pages that one sweep reads.
 const PAGES_MAX: usize = 2_000;
-/// How many bytes those pages have.
+/// The maximum total size of those pages, in bytes.
 const LISTED_BYTES_MAX: usize = 256 << 20;
 
-/// The place of a kind's objects.
+/// The REST collection that holds a kind's objects.
 #[derive(Clone, Debug)]
 struct Collection {
     api_version: String,
@@ -45,7 +45,8 @@ impl Collection {
         }
     }
 
-    /// `None` for a name that would lead to another object, or to the whole collection.
+    /// Returns an object's path, or `None` if the name would address another object or the whole
+    /// collection.
     fn path(&self, namespace: &str, name: &str) -> Option<String> {
         let is_name = |name: &str| !name.is_empty() && path_segment_name(name).is_empty();
         let root = if self.api_version.contains('/') {
@@ -87,6 +88,7 @@ impl Item {
 
     fn delete(&self) -> Request {
         let mut options = json!({"kind": "DeleteOptions", "apiVersion": "v1", "preconditions": self.preconditions()});
+        // An explicit policy would override the finalizer that the object already has.
         if cascade(&self.metadata).is_none() {
             options["propagationPolicy"] = "Background".into();
         }
@@ -102,14 +104,14 @@ fn request(method: Method, path: &str) -> Request {
     )
 }
 
-/// The finalizer that says how a deletion treats the dependents.
+/// Returns the finalizer that determines how a deletion treats the dependents.
 fn cascade(metadata: &Metadata) -> Option<&'static str> {
     [ORPHAN, FOREGROUND]
         .into_iter()
         .find(|name| metadata.has_finalizer(name))
 }
 
-/// The same for an object that is being deleted.
+/// Like `cascade`, but only for an object that is being deleted.
 fn waits(metadata: &Metadata) -> Option<&'static str> {
     metadata.deletion_timestamp.and_then(|_| cascade(metadata))
 }
@@ -128,9 +130,9 @@ fn kind_of(owner: &OwnerReference) -> (String, String) {
 
 #[derive(Debug)]
 enum Task {
-    /// A page of a list, after a continue token.
+    /// Fetches a page of a list, starting at a continue token.
     List(Collection, String),
-    /// A GET of an owner that neither the view nor a list has.
+    /// Fetches an owner that is neither in the view nor in a list.
     Find(String, Uid),
     Write(Box<Request>),
 }
@@ -142,43 +144,43 @@ enum Phase {
     Writing,
 }
 
-/// One sweep. The leader makes its requests one after the other.
+/// One sweep. The leader sends its requests one at a time.
 #[derive(Debug)]
 pub struct Sweep {
     view: View,
     now: Timestamp,
     phase: Phase,
-    /// The last one is under way.
+    /// The pending tasks. The last one is in flight.
     tasks: Vec<Task>,
     /// The kinds of aggregated servers, by group and kind.
     kinds: BTreeMap<(String, String), Collection>,
-    /// The listed objects that have owners, wait for dependents, or are in a terminating namespace;
-    /// and the stored items.
+    /// The listed objects that have owners, wait for dependents or are in a terminating namespace,
+    /// plus the stored objects that depend on the sweep.
     items: Vec<Item>,
     /// All listed objects, each with the finalizer that waits for its dependents.
     listed: BTreeMap<Uid, Option<&'static str>>,
     /// The paths and uids of the owners that a GET did not find.
     gone: BTreeSet<(String, Uid)>,
-    /// The terminating namespaces that wait for a sweep, each with the number of its listed
-    /// objects.
+    /// The terminating namespaces that are waiting for a sweep, each with the number of objects
+    /// listed in it.
     terminating: BTreeMap<String, usize>,
     pages: usize,
     bytes: usize,
-    /// Why the lists are incomplete.
+    /// The reason why the lists are incomplete, if they are.
     failure: Option<String>,
     has_written: bool,
 }
 
 impl Sweep {
-    /// How long the driver waits for one answer.
+    /// How long the driver waits for one response.
     pub const TIMEOUT: Duration = Duration::from_secs(30);
-    /// The largest answer.
+    /// The maximum size of a response, in bytes.
     pub const ANSWER_BYTES_MAX: usize = 32 << 20;
-    /// The leader rests at least this long between two sweeps.
+    /// The minimum time between two sweeps.
     pub const PAUSE: Duration = Duration::from_secs(1);
     const PERIOD: Duration = Duration::from_secs(30);
 
-    /// `None` where no aggregated server may store objects.
+    /// Starts a sweep. Returns `None` if no aggregated server may store objects.
     pub fn new(options: &ServerOptions, view: View, now: Timestamp) -> Option<Self> {
         let mut services: Vec<_> = ApiService::all(&view)
             .filter(|service| service.may_store)
@@ -248,7 +250,8 @@ impl Sweep {
         })
     }
 
-    /// The time from the end of this sweep to the next one. A write may have freed more objects.
+    /// Returns the delay before the next sweep. It is short after a write, which may have made more
+    /// objects collectable.
     pub fn rest(&self) -> Duration {
         if self.has_written {
             Self::PAUSE
@@ -257,8 +260,8 @@ impl Sweep {
         }
     }
 
-    /// The next request to this server, which passes some on; `None` at the end. The controller
-    /// then calls [`Self::answered`].
+    /// Returns the next request to send to this server, which forwards some of them, or `None` when
+    /// the sweep is done. The controller passes the response to [`Self::answered`].
     pub fn request(&mut self) -> Option<Request> {
         while self.tasks.is_empty() {
             (self.phase, self.tasks) = match self.phase {
@@ -281,7 +284,7 @@ impl Sweep {
         })
     }
 
-    /// Takes the answer to the last request. The next sweep repeats a request that failed.
+    /// Records the response to the last request. A failed request is repeated by the next sweep.
     pub fn answered(&mut self, response: &Response) {
         match self.tasks.pop() {
             Some(Task::List(collection, _)) => self.read_page(collection, response),
@@ -351,7 +354,7 @@ impl Sweep {
         }
     }
 
-    /// Adds the stored items, and returns the GETs of all missing owners.
+    /// Adds the stored objects that depend on the sweep, and returns a GET for each missing owner.
     fn searches(&mut self) -> Vec<Task> {
         let registry = self.view.registry();
         for resource in self
@@ -396,8 +399,8 @@ impl Sweep {
             .collect()
     }
 
-    /// `None` for an unknown kind, and for a namespaced owner of a cluster-scoped item. The item
-    /// stays then, as in Kubernetes.
+    /// Returns an owner's path and uid. Returns `None` for an unknown kind, or for a namespaced
+    /// owner of a cluster-scoped item. As in Kubernetes, such an item is not deleted.
     fn place_of(&self, item: &Item, owner: &OwnerReference) -> Option<(String, Uid)> {
         let kind = kind_of(owner);
         let registry = self.view.registry();
@@ -440,13 +443,15 @@ impl Sweep {
             .collect()
     }
 
-    /// Deletes an item that has lost its namespace or all its owners, or removes the references to
-    /// the lost owners.
+    /// Deletes an item whose namespace is terminating or whose owners are all gone. Otherwise,
+    /// removes its references to deleted owners.
     fn collect(&self, item: &Item) -> Option<Request> {
         let references = &item.metadata.owner_references;
         let is_deleted = item.metadata.deletion_timestamp.is_some();
         let mut kept = Vec::new();
         let mut is_orphan = false;
+        // A reference is dropped if its owner is orphaning its dependents, is being deleted in the
+        // foreground, or is confirmed gone.
         for owner in references {
             let stored = || waits(self.view.by_uid(&owner.uid)?.metadata());
             match self.listed.get(&owner.uid).copied().unwrap_or_else(stored) {
@@ -472,14 +477,14 @@ impl Sweep {
         has_lost.then(|| item.patch("ownerReferences", json!(kept)))
     }
 
-    /// Removes the finalizer of an owner whose dependents are deleted or orphaned. That takes
-    /// complete lists.
+    /// Removes an owner's finalizer once its dependents are deleted or orphaned. This is safe only
+    /// if the lists are complete.
     fn release(&self, item: &Item, owners: &BTreeMap<&Uid, bool>) -> Option<Request> {
         let finalizer = waits(&item.metadata)?;
         let uid = item.metadata.uid.as_ref()?;
         let is_held = match finalizer {
             ORPHAN => owners.contains_key(uid) || self.view.owned_by(uid).next().is_some(),
-            // The garbage collector ends the foreground deletion of a stored object.
+            // The garbage collector completes the foreground deletion of a stored object.
             _ => owners.get(uid) == Some(&true) || self.view.by_uid(uid).is_some(),
         };
         let kept = item
@@ -491,7 +496,7 @@ impl Sweep {
         (!is_held && self.failure.is_none()).then(|| item.patch("finalizers", kept.collect()))
     }
 
-    /// Tells the namespace controller whether a terminating namespace may go.
+    /// Reports to the namespace controller whether a terminating namespace can be deleted.
     fn report(&self, namespace: &Object) -> Option<Request> {
         let name = &namespace.key().name;
         let (status, reason, message) = match (&self.failure, self.terminating.get(&**name)?) {

@@ -1,8 +1,8 @@
 //! Conversion of custom objects between versions: by strategy `None`, which only prunes, or by a
 //! webhook.
 //!
-//! The server rewrites no object when a definition changes. It prunes and defaults an older object
-//! each time a request reads it.
+//! The server does not rewrite objects when a CRD changes. Instead, it prunes and defaults an older
+//! object each time a request reads it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,12 +25,12 @@ use crate::proposal::{Finish, Proposal, put};
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// The server converts a list in batches of about this many stored bytes.
 const BATCH_BYTES: usize = 4 << 20;
-/// The largest answer of a conversion webhook.
+/// The maximum size of a conversion webhook's response, in bytes.
 const ANSWER_BYTES_MAX: usize = 32 << 20;
 /// How many bytes the defaults may add to the objects of one list.
 const GROWTH_BYTES_MAX: usize = 64 << 20;
 
-/// The conversion webhook of a definition.
+/// The conversion webhook of a CRD.
 #[derive(Debug)]
 pub(crate) struct Webhook {
     client: Arc<ClientConfig>,
@@ -39,8 +39,8 @@ pub(crate) struct Webhook {
 }
 
 impl Custom {
-    /// Replaces each stored object by its form in this version. An object that was written under
-    /// the current schema stays as it is.
+    /// Converts each stored object to this version in place. Objects written under the current
+    /// schema are left as they are.
     pub(crate) fn present(
         &self,
         calls: &mut Calls,
@@ -83,8 +83,8 @@ impl Custom {
         Ok(())
     }
 
-    /// An object in the version in which it is stored, pruned and defaulted by that version's
-    /// current schema.
+    /// Returns an object in its stored version, pruned and defaulted by that version's current
+    /// schema.
     fn read(&self, object: &Object) -> Result<Value, Status> {
         let name = object.attribute(STORED_VERSION);
         let mut value = object.value(Some(&self.resource().gvk));
@@ -92,14 +92,14 @@ impl Custom {
             value = stored.pruned(&value)?;
             stored.version().rules.default(&mut value);
         } else {
-            // The definition dropped the version before its objects were migrated. Conversion may
-            // still know it.
+            // The version was removed from the CRD before its objects were migrated. The conversion
+            // webhook may still support it.
             value["apiVersion"] = format!("{}/{name}", self.definition.group_resource.group).into();
         }
         Ok(value)
     }
 
-    /// Converts the object that a proposal writes to the storage version, and prepares the answer
+    /// Converts the object that a proposal writes to the storage version, and prepares the response
     /// in this version.
     pub(crate) fn store(
         &self,
@@ -138,6 +138,8 @@ impl Custom {
             let mut value = written(writes)?.value(Some(&self.resource().gvk));
             storage.convert(calls, std::slice::from_mut(&mut value))?;
             *writes = put(&storage.version().rules, key, value)?.writes;
+            // Convert back now: the response is built after the write is applied, when no webhook
+            // can be called.
             let mut object = Arc::new(written(writes)?);
             self.present(calls, &mut [&mut object])?;
             proposal.finish = Finish::Converted {
@@ -146,7 +148,8 @@ impl Custom {
                 shape,
             };
         }
-        // A new stamp alone is no change: the object keeps its revision, and watchers hear nothing.
+        // A new stamp alone is not a change: the object keeps its revision, and watchers get no
+        // event.
         if let (
             [
                 Write::Put {
@@ -163,7 +166,7 @@ impl Custom {
         Ok(())
     }
 
-    /// Converts objects of any versions to this version, with at most one call of the webhook.
+    /// Converts objects from any version to this one, with at most one webhook call.
     pub(crate) fn convert(&self, calls: &mut Calls, objects: &mut [Value]) -> Result<(), Status> {
         for object in self.convert_without_defaults(calls, objects)? {
             if self.is_storage() {
@@ -173,7 +176,7 @@ impl Custom {
         Ok(())
     }
 
-    /// Returns the objects that had another version.
+    /// Converts objects without applying defaults, and returns those that were in another version.
     pub(crate) fn convert_without_defaults<'a>(
         &self,
         calls: &mut Calls,
@@ -289,8 +292,8 @@ impl Webhook {
     }
 }
 
-/// The webhook's object with the original's metadata. A webhook may change only the labels and
-/// annotations there.
+/// Validates a converted object and restores the original's metadata, of which a webhook may change
+/// only the labels and annotations.
 fn accepted(original: &Value, converted: &Value, wanted: &str) -> Result<Value, String> {
     if converted["apiVersion"] != wanted {
         return Err(format!(

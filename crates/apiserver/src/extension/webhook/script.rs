@@ -1,4 +1,4 @@
-//! Webhooks that a test writes as functions. They need no server, no certificate and no real time.
+//! Webhooks written as functions, for tests. They need no server, certificate or real time.
 
 use std::fmt;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::{WebhookCall, WebhookOutcome};
 
-/// How a webhook answers in a test.
+/// Defines how a webhook responds in a test.
 #[derive(Clone)]
 pub struct WebhookScript {
     answer: Arc<dyn Fn(&Value) -> WebhookOutcome + Send + Sync>,
@@ -27,8 +27,8 @@ impl fmt::Debug for WebhookScript {
 }
 
 impl WebhookScript {
-    /// Answers a whole AdmissionReview or ConversionReview with an HTTP response, or fails like a
-    /// connection.
+    /// Maps a whole AdmissionReview or ConversionReview to an HTTP response, or to a connection
+    /// error.
     pub fn http(answer: impl Fn(&Value) -> WebhookOutcome + Send + Sync + 'static) -> Self {
         Self {
             answer: Arc::new(answer),
@@ -58,7 +58,8 @@ impl WebhookScript {
         Self::respond(move |_| json!({"allowed": false, "status": status}))
     }
 
-    /// Allows every request, with the JSON patch that the function makes of the AdmissionRequest.
+    /// Allows every request and applies the JSON patch that `operations` builds from the
+    /// AdmissionRequest.
     pub fn patch(operations: impl Fn(&Value) -> Value + Send + Sync + 'static) -> Self {
         Self::respond(
             move |request| json!({"allowed": true, "patchType": "JSONPatch", "patch": STANDARD.encode(operations(request).to_string())}),
@@ -70,14 +71,15 @@ impl WebhookScript {
         Self::http(|_| Err("connect: connection refused".into()))
     }
 
-    /// The answer takes this long on the cluster's clock. A call with a shorter timeout fails at
-    /// its timeout.
+    /// Delays the response by `delay` on the cluster's clock. A call with a shorter timeout fails
+    /// when that timeout expires.
     #[must_use]
     pub fn after(self, delay: Duration) -> Self {
         Self { delay, ..self }
     }
 
-    /// For drivers: how long the call takes, and its outcome.
+    /// Runs the script for a call, and returns the call's duration and outcome. This is meant for
+    /// drivers.
     pub fn play(&self, call: &WebhookCall) -> (Duration, WebhookOutcome) {
         let outcome = (self.answer)(&serde_json::from_slice(&call.body).unwrap_or_default());
         if self.delay < call.timeout {

@@ -1,4 +1,4 @@
-//! The verdict of a PodDisruptionBudget on an eviction.
+//! Checks an eviction against a PodDisruptionBudget.
 //!
 //! Source: <https://kubernetes.io/docs/concepts/scheduling-eviction/api-eviction/>.
 
@@ -15,12 +15,13 @@ use serde_json::Value;
 use crate::error::{budget_busy, budget_violation};
 use crate::proposal::put;
 
-/// The precondition and the write that must join the pod's deletion, so that no two evictions spend
-/// the same disruption.
+/// Returns the precondition and write to commit together with the pod's deletion, so that two
+/// evictions cannot spend the same disruption.
 ///
 /// # Errors
 ///
-/// 429 where the budget allows no disruption now; 500 where several budgets select the pod.
+/// Returns 429 if the budget currently allows no disruption, and 500 if several budgets select the
+/// pod.
 pub(super) fn spend(view: &View, pod: &Object) -> Result<Transaction, Status> {
     let is_idle = matches!(
         pod.attribute("status.phase"),
@@ -35,6 +36,8 @@ pub(super) fn spend(view: &View, pod: &Object) -> Result<Transaction, Status> {
     let mut budgets = view
         .list(&POD_DISRUPTION_BUDGETS, Some(&pod.key().namespace))
         .filter(selects);
+    // A pod that is not running, or is already terminating, can be evicted without consulting a
+    // budget.
     let Some(stored) = budgets
         .next()
         .filter(|_| !is_idle && pod.metadata().deletion_timestamp.is_none())
@@ -56,6 +59,8 @@ pub(super) fn spend(view: &View, pod: &Object) -> Result<Transaction, Status> {
     .map(|name| budget["status"][name].as_i64().unwrap_or(0));
     let preconditions = vec![Precondition::At(key.clone(), stored.revision())];
     let is_ready = Pod(&pod.value(None)).is_ready();
+    // Evicting an unready pod spends no disruption. The precondition still ensures that the budget
+    // has not changed.
     if !is_ready
         && (budget["spec"]["unhealthyPodEvictionPolicy"] == "AlwaysAllow"
             || (healthy >= desired && desired > 0))
@@ -75,6 +80,7 @@ pub(super) fn spend(view: &View, pod: &Object) -> Result<Transaction, Status> {
         );
         return Err(budget_violation(&key.name, &why, 0));
     }
+    // The status is stale until the controller has seen the latest spec.
     if observed < stored.metadata().generation {
         return Err(budget_busy(&key.name));
     }

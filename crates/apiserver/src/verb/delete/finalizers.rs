@@ -6,8 +6,8 @@ use serde_json::Value;
 
 use crate::request::options::{DeleteOptions, Propagation};
 
-/// Sets or removes the collector's finalizers as the options ask; gives whether any finalizer holds
-/// the object.
+/// Sets or removes the garbage collector's finalizers according to the options. Returns whether the
+/// object has any finalizer left.
 pub(super) fn for_collection(
     value: &mut Value,
     options: &DeleteOptions,
@@ -24,6 +24,7 @@ pub(super) fn for_collection(
             has(&list, FOREGROUND),
         ),
     };
+    // Rewrite the list only if it must change, so that a repeated deletion does not reorder it.
     if (orphan, foreground) != (has(&list, ORPHAN), has(&list, FOREGROUND)) {
         list.retain(|name| name != ORPHAN && name != FOREGROUND);
         list.extend(orphan.then(|| ORPHAN.to_owned()));

@@ -1,5 +1,5 @@
-//! How long an object that is deleted stays: pods stop gracefully, namespaces are emptied first,
-//! everything else goes at once.
+//! Grace periods of deleted objects. Pods stop gracefully, namespaces are emptied first, and
+//! everything else is removed immediately.
 
 use std::time::Duration;
 
@@ -10,25 +10,25 @@ use serde_json::Value;
 use crate::request::options::DeleteOptions;
 use crate::verb::create::metadata_of;
 
-/// `spec.terminationGracePeriodSeconds` where nothing says otherwise.
+/// The default of `spec.terminationGracePeriodSeconds`.
 const DEFAULT_PERIOD: i64 = 30;
 
-/// An object's grace period under a deletion.
+/// The state of an object's grace period after a deletion request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Grace {
-    /// Nothing keeps it.
+    /// The object has no grace period.
     None,
-    /// Its grace is over or was none: it is marked and goes now.
+    /// The grace period is zero: the object is marked as deleted and can be removed now.
     Over,
-    /// Its grace runs.
+    /// The grace period is running.
     Running,
-    /// Its grace runs already, and this deletion does not shorten it.
+    /// The grace period was already running, and this deletion does not shorten it.
     Pending,
-    /// It is a Namespace, which stays until its `spec.finalizers` are empty.
+    /// The object is a Namespace, which stays until its `spec.finalizers` are empty.
     Namespace,
 }
 
-/// Begins a deletion, or shortens one that has begun; `graceful` for pods.
+/// Starts a deletion, or shortens the grace period of one in progress. `graceful` is set for pods.
 pub(super) fn begin(now: Now, value: &mut Value, options: &DeleteOptions, graceful: bool) -> Grace {
     let metadata = &value["metadata"];
     if let Some(deadline) = metadata["deletionTimestamp"].as_str() {
@@ -36,6 +36,7 @@ pub(super) fn begin(now: Now, value: &mut Value, options: &DeleteOptions, gracef
         if period == 0 {
             return Grace::None;
         }
+        // As in Kubernetes, a negative grace period counts as one second.
         let Some(asked) = options
             .grace_period
             .map(|asked| if asked < 0 { 1 } else { asked })
@@ -46,6 +47,7 @@ pub(super) fn begin(now: Now, value: &mut Value, options: &DeleteOptions, gracef
             return Grace::Pending;
         }
         let deadline = Timestamp::parse(deadline).unwrap_or(now.wall);
+        // The shorter period counts from the original deletion, not from now.
         let shorter = deadline - seconds(period) + seconds(asked);
         set(value, shorter, asked);
         return if asked == 0 {
@@ -66,7 +68,8 @@ pub(super) fn begin(now: Now, value: &mut Value, options: &DeleteOptions, gracef
     }
 }
 
-/// A pod that no node has, or that has ended, needs no grace.
+/// Returns a pod's grace period in seconds. It is zero for a pod that is unscheduled or has
+/// terminated.
 fn pod_period(pod: &Value, options: &DeleteOptions) -> i64 {
     let scheduled = pod["spec"]["nodeName"]
         .as_str()
@@ -80,7 +83,7 @@ fn pod_period(pod: &Value, options: &DeleteOptions) -> i64 {
     if period < 0 { 1 } else { period }
 }
 
-/// Begins a Namespace's end; when it has begun, nothing changes until its `spec.finalizers` are
+/// Starts terminating a Namespace. Further deletions change nothing until its `spec.finalizers` are
 /// empty.
 pub(super) fn of_namespace(now: Now, value: &mut Value) -> Grace {
     if value["metadata"]["deletionTimestamp"].is_null() {
@@ -94,7 +97,7 @@ pub(super) fn of_namespace(now: Now, value: &mut Value) -> Grace {
     if held { Grace::Pending } else { Grace::None }
 }
 
-/// Marks an object as terminating; the first time its generation rises.
+/// Marks an object as terminating. The first time, this also increments its generation.
 pub(super) fn mark(now: Now, value: &mut Value, period: i64) {
     let first = value["metadata"]["deletionTimestamp"].is_null();
     let generation = value["metadata"]["generation"].as_i64().unwrap_or(0);

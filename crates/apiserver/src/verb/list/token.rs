@@ -1,5 +1,5 @@
-//! The `continue` token of a page: the revision of the first page, and the last object that was
-//! shown.
+//! The `continue` token of a page, which holds the revision of the first page and the key of the
+//! last object returned.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -11,14 +11,15 @@ use serde_json::{Value, json};
 pub(super) struct Token {
     /// The revision to read at; `None` for the current one.
     pub(super) revision: Option<Revision>,
-    /// The namespace of the last object shown.
+    /// The namespace of the last object returned.
     pub(super) namespace: String,
-    /// Its name.
+    /// The name of the last object returned.
     pub(super) name: String,
 }
 
 impl Token {
-    /// The token behind an object; within one namespace only the name is told.
+    /// Encodes the token that continues after an object. For a list within one namespace, it holds
+    /// only the name.
     pub(super) fn encode(
         revision: Revision,
         within: Option<&str>,
@@ -31,11 +32,12 @@ impl Token {
             format!("/{namespace}")
         };
         let number = i64::try_from(revision.0).unwrap_or(i64::MAX);
+        // As in Kubernetes, the trailing NUL makes `start` the smallest key after this object's.
         Self::encode_start(number, &format!("{scope}/{name}\0"))
     }
 
     fn encode_start(revision: i64, start: &str) -> String {
-        // The keys stand in Kubernetes' order, which a `Value` would not keep.
+        // The keys are in Kubernetes' order, which a `Value` would not preserve.
         let text = format!(
             r#"{{"v":"meta.k8s.io/v1","rv":{revision},"start":{}}}"#,
             Value::from(start)
@@ -43,7 +45,7 @@ impl Token {
         URL_SAFE_NO_PAD.encode(text)
     }
 
-    /// Reads a token; an empty one is none.
+    /// Decodes a token. An empty string yields `None`.
     pub(super) fn decode(token: &str, within: Option<&str>) -> Result<Option<Self>, Status> {
         if token.is_empty() {
             return Ok(None);
@@ -56,6 +58,7 @@ impl Token {
             )));
         }
         let revision = match value["rv"].as_i64() {
+            // `expired` issues this revision to continue at the current state.
             Some(-1) => None,
             Some(number) if number > 0 => Some(Revision(number.cast_unsigned())),
             _ => {
@@ -113,8 +116,8 @@ fn invalid(why: String) -> Status {
     ))
 }
 
-/// 410 for a token whose revision is no longer kept, with one in its metadata that goes on at the
-/// current revision.
+/// Returns 410 for a token whose revision is no longer kept. The metadata holds a new token that
+/// continues at the current revision.
 pub(super) fn expired(token: &str) -> Response {
     let start = value_of(token)
         .ok()

@@ -1,7 +1,8 @@
-//! The short path for a patch of nothing but a pod's status, the most frequent write of a cluster.
+//! The fast path for a patch that changes only a pod's status, the most frequent write in a
+//! cluster.
 //!
-//! It decodes the status, and copies the text of spec and metadata. It never answers: refusals and
-//! warnings come from the general path.
+//! It decodes the status and copies the spec and metadata as text. It never builds a response
+//! itself: all rejections and warnings come from the general path.
 
 use coracle_api::apply::{UpdateOptions, track_status};
 use coracle_api::codec::decode::decode_owned;
@@ -18,7 +19,7 @@ use crate::context::Context;
 use crate::proposal::{Finish, Proposal, check_storable, put_body};
 use crate::request::options::WriteOptions;
 
-/// The proposal that the general path would make; `None` leaves the request to that path.
+/// Returns the same proposal as the general path would, or `None` to fall back to that path.
 pub(super) fn propose(
     context: &mut Context<'_>,
     kind: Kind,
@@ -67,6 +68,7 @@ pub(super) fn propose(
     if status_check_reads_spec(&before) {
         before["spec"] = pod.value("spec");
     }
+    // The general path responds to a no-op and reports validation errors.
     if value["status"] == before["status"]
         || !rules.validate(&value, Some(&before), "status").is_empty()
     {
@@ -89,7 +91,7 @@ pub(super) fn propose(
     ))
 }
 
-/// Whether no step of the request needs the whole pod.
+/// Whether the fast path applies, because no step of the request needs the whole pod.
 fn applies(context: &Context<'_>, old: &Object, options: &WriteOptions) -> bool {
     context.is_core("pods")
         && context.path.subresource == "status"
@@ -99,7 +101,8 @@ fn applies(context: &Context<'_>, old: &Object, options: &WriteOptions) -> bool 
         && !admission::may_see(context, Operation::Update)
 }
 
-/// Beside the status a node sends the pod's uid, as a precondition.
+/// Whether a patch changes only the status. It may also hold the pod's uid, which nodes send as a
+/// precondition.
 fn changes_only_status(patch: &Value, old: &Object) -> bool {
     let (Some(fields), Some(uid)) = (patch.as_object(), &old.metadata().uid) else {
         return false;

@@ -54,7 +54,8 @@ impl Pair {
         Sweep::new(&self.own.options, self.own.view(), self.own.now.wall).unwrap()
     }
 
-    /// Sweeps until nothing changes, and returns the names of the ConfigMaps and the fish.
+    /// Sweeps until nothing changes, and returns the names of the remaining ConfigMaps and `Fish`
+    /// objects.
     fn finish(&mut self, mut sweep: Sweep) -> Vec<String> {
         while let Some(request) = sweep.request() {
             match self.own.run(request.clone()) {

@@ -1,4 +1,4 @@
-//! The comparable form of an answer, without the parts that differ between servers or runs.
+//! The comparable form of a response, without the parts that differ between servers or runs.
 
 use std::fmt::Write as _;
 
@@ -10,7 +10,7 @@ use super::case::Case;
 /// Annotations and columns that a controller fills in.
 const BY_CONTROLLERS: [&str; 2] = ["deployment.kubernetes.io/revision", "MissingPL"];
 
-/// The compared parts of an answer.
+/// The parts of a response that are compared.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Answer {
     pub(super) status: u16,
@@ -18,19 +18,19 @@ pub(super) struct Answer {
     pub(super) body: Value,
 }
 
-/// The context that decides whether a text is masked.
+/// The context that decides whether a string is masked.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Masks<'a> {
     /// The request's body: values from the client stay unmasked.
     pub(super) sent: &'a str,
     /// The value of `$NS`.
     pub(super) namespace: &'a str,
-    /// Addresses and node ports are given by the server.
+    /// Whether the server allocates addresses and node ports for this kind.
     pub(super) service: bool,
 }
 
 impl Answer {
-    /// The answer of a server in the process.
+    /// Converts a response of the in-process server.
     pub(super) fn of(response: &Response, case: &Case, masks: &Masks<'_>) -> Self {
         let warnings = response
             .headers
@@ -54,7 +54,8 @@ impl Answer {
         }
     }
 
-    /// A line for each difference; one only, with the messages, where the status differs.
+    /// Describes each difference on its own line. If the status differs, there is a single line
+    /// with both messages.
     pub(super) fn compare(&self, found: &Self) -> String {
         let mut lines = String::new();
         if self.status != found.status {
@@ -151,7 +152,7 @@ fn compare(expected: &Value, found: &Value, at: &str, lines: &mut String) {
     }
 }
 
-/// The compared parts of the body.
+/// Returns the parts of the body that are compared.
 fn shown(mut body: Value, case: &Case, masks: &Masks<'_>) -> Value {
     if body["kind"] == "Table" {
         show_table(&mut body, case);
@@ -192,7 +193,7 @@ fn show_table(table: &mut Value, case: &Case) {
     mask_ages(table);
 }
 
-/// Masks the ages of a table: they depend on the day.
+/// Masks the ages in a Table, because they depend on the date.
 pub(super) fn mask_ages(table: &mut Value) {
     let rows = table
         .get_mut("rows")
@@ -209,7 +210,7 @@ pub(super) fn mask_ages(table: &mut Value) {
     }
 }
 
-/// `5m12s`.
+/// Whether a string is an age such as `5m12s`.
 fn is_age(text: &str) -> bool {
     const UNITS: [char; 5] = ['s', 'm', 'h', 'd', 'y'];
     let parts: Vec<&str> = text.split_inclusive(UNITS).collect();
@@ -312,7 +313,7 @@ impl Masks<'_> {
     }
 
     fn text(&self, text: &str) -> String {
-        // Behind the marks is a difference of Go values, spaced at random.
+        // A diff of Go values follows these markers, and its spacing is random.
         let text = text
             .split("\n@@")
             .next()
@@ -343,7 +344,7 @@ impl Masks<'_> {
         out
     }
 
-    /// The length of the variable text here, and its placeholder.
+    /// If `rest` starts with a value that varies between runs, returns its length and placeholder.
     fn variable(&self, before: &str, rest: &str) -> Option<(usize, String)> {
         let given = |length: usize, mark: &str| {
             let given = self.sent.contains(&rest[..length]);
@@ -406,7 +407,8 @@ fn leading_digits(text: &str) -> usize {
     text.bytes().take_while(u8::is_ascii_digit).count()
 }
 
-/// Whether a text begins in a shape: `x` is a hexadecimal digit, `d` a decimal one.
+/// Whether a string starts with a pattern in which `x` is a hexadecimal digit and `d` a decimal
+/// one.
 fn shape(text: &str, shape: &str) -> bool {
     text.len() >= shape.len()
         && text
@@ -419,7 +421,7 @@ fn shape(text: &str, shape: &str) -> bool {
             })
 }
 
-/// A whole object that a message quotes.
+/// Masks a whole object that a message quotes.
 fn without_object(text: &str) -> String {
     const START: &str = "Invalid value: \"{\\\"";
     let Some(start) = text.find(START) else {
@@ -437,7 +439,7 @@ fn without_object(text: &str) -> String {
     }
 }
 
-/// A source file of the server.
+/// Masks a reference to one of the server's source files.
 fn without_source(text: &str) -> String {
     const START: &str = "in scheme \"";
     let Some(start) = text.find(START) else {

@@ -1,5 +1,5 @@
-//! The files of `tests/data/kinds`: a head with the rich object and its answer, then a block a
-//! case.
+//! The file format of `tests/data/kinds`: a header with a fully populated object and its response,
+//! then one block per case.
 //!
 //! ```text
 //! path /apis/coordination.k8s.io/v1/namespaces/$NS/leases
@@ -12,8 +12,9 @@
 //! spec.leaseDurationSeconds<tab>Invalid value: 0: must be greater than 0
 //! ```
 //!
-//! Without a line `> METHOD PATH [type] [form]` it is a dry run of a POST; a path that begins with
-//! a dot begins with the kind's. Answers that are like another case's have a line `like CASE`.
+//! A case without a `> METHOD PATH [type] [form]` line is a dry-run POST. A path that starts with a
+//! dot is relative to the kind's path. A response that resembles another case's has a `like CASE`
+//! line.
 
 use std::fmt::Write as _;
 
@@ -27,29 +28,29 @@ use super::edits::{edited, edits, length};
 const USUAL: &str = "> POST .?dryRun=All&fieldValidation=Strict";
 const TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io,application/json";
 const METADATA: &str = "application/json;as=PartialObjectMetadata;v=v1;g=meta.k8s.io";
-/// A line break within a line.
+/// Stands for a line break inside a line of the file.
 const BREAK: &str = "\u{2424}";
 
 /// A kind and its cases.
 #[derive(Debug)]
 pub(super) struct Kind {
     pub(super) name: String,
-    /// The path of its collection.
+    /// The path of the kind's collection.
     pub(super) path: String,
     /// The body that most cases change.
     pub(super) body: Value,
-    /// The answer that most cases resemble.
+    /// The response that most cases resemble.
     pub(super) answer: Value,
-    /// In the order in which they are asked.
+    /// The cases, in the order in which they run.
     pub(super) cases: Vec<Case>,
 }
 
-/// A request and its answer.
+/// A request and its response.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Case {
     pub(super) name: String,
     pub(super) method: String,
-    /// With its query.
+    /// The path, including the query.
     pub(super) path: String,
     pub(super) content_type: String,
     pub(super) accept: String,
@@ -60,7 +61,6 @@ pub(super) struct Case {
 }
 
 impl Kind {
-    /// Reads a file.
     pub(super) fn parse(name: &str, text: &str) -> Self {
         let mut blocks = text.split("\n>>> ");
         let mut head = blocks
@@ -168,7 +168,6 @@ impl Kind {
         case
     }
 
-    /// Writes the file.
     pub(super) fn write(&self) -> String {
         let mut out = format!(
             "# Answers of a kube-apiserver 1.36.2, made by tests/recorded/kinds.rs; the format is in kinds/case.rs.\n\
@@ -219,7 +218,7 @@ impl Kind {
         out
     }
 
-    /// The answer as causes, or as changes of the answer that it is most like.
+    /// Formats the response as causes, or as edits of the most similar response.
     fn answer_lines(&self, case: &Case, before: &[Case]) -> Vec<String> {
         let body = &case.answer.body;
         let causes: Vec<Cause> =
@@ -244,7 +243,7 @@ impl Kind {
         best
     }
 
-    /// `Invalid`, as most answers with causes are.
+    /// Builds an `Invalid` status, the usual form of a response with causes.
     fn invalid(&self, case: &Case, causes: Vec<Cause>) -> Value {
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
         let version = text(&self.answer["apiVersion"]);
@@ -274,7 +273,7 @@ impl Kind {
     }
 }
 
-/// A cause whose reason is told by its message.
+/// Builds a cause, deriving its reason from its message.
 fn cause(field: &str, message: &str) -> Cause {
     let reasons = [
         ("Invalid value", "FieldValueInvalid"),

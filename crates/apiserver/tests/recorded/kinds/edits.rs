@@ -1,11 +1,12 @@
-//! A value as its differences from another one: a line each, a JSON pointer and its value.
+//! Encodes a value as its differences from another, with a JSON pointer and a value on each line.
 
 use serde_json::Value;
 
-/// The mark of a removed value.
+/// The marker for a removed value.
 const GONE: &str = "-";
 
-/// The lines that make `value` of `base`; one line with the whole where that is shorter.
+/// Returns the lines that turn `base` into `value`, or a single line with the whole value if that
+/// is shorter.
 pub(super) fn edits(base: &Value, value: &Value) -> Vec<String> {
     let mut lines = Vec::new();
     collect(base, value, "", &mut lines);
@@ -17,7 +18,7 @@ pub(super) fn edits(base: &Value, value: &Value) -> Vec<String> {
     }
 }
 
-/// The length of lines as they are written.
+/// Returns the length of the lines when written out.
 pub(super) fn length(lines: &[String]) -> usize {
     lines.iter().map(|line| line.len() + 1).sum()
 }
@@ -61,7 +62,7 @@ fn collect(base: &Value, value: &Value, at: &str, lines: &mut Vec<String>) {
     }
 }
 
-/// Makes the value again.
+/// Applies the lines to `base` to reconstruct the value.
 pub(super) fn edited<'a>(base: &Value, lines: impl Iterator<Item = &'a str>) -> Value {
     let mut value = base.clone();
     for line in lines {
@@ -103,7 +104,7 @@ fn split(line: &str) -> (&str, &str) {
         .unwrap_or_else(|| panic!("no value: {line}"))
 }
 
-/// A key in a pointer; blanks are escaped, too, because one ends the pointer.
+/// Escapes a key for use in a pointer. Spaces are escaped too, because a space ends the pointer.
 fn escaped(key: &str) -> String {
     key.replace('~', "~0").replace('/', "~1").replace(' ', "~2")
 }

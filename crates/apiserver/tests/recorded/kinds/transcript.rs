@@ -1,4 +1,5 @@
-//! A recording as cases: `requests.jsonl` and `answers.jsonl` of a folder, masked already.
+//! Converts a recording to cases. A recording is a directory with `requests.jsonl` and
+//! `answers.jsonl`, both already masked.
 
 use std::collections::BTreeMap;
 

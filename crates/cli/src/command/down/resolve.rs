@@ -1,8 +1,8 @@
-//! The cluster that `coracle down` stops. [`resolve`] decides it once, from files alone, and every
-//! later step uses only its result.
+//! Determines which cluster `coracle down` stops. [`resolve`] decides once, from files alone, and
+//! every later step uses only its result.
 //!
-//! The target always belongs to this machine. A context's `server` never counts: it may lead to
-//! another machine, also through a tunnel.
+//! The target is always on this machine. A context's `server` is ignored, because it may lead to
+//! another machine, possibly through a tunnel.
 
 use std::path::{self, Path, PathBuf};
 
@@ -16,24 +16,26 @@ use crate::{connection, server_file};
 /// A cluster, or a member of one, on this machine.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Target {
-    /// `None` for a cluster in memory, and where no cluster is known.
+    /// `None` for an in-memory cluster, or if no cluster is known.
     pub(super) data_dir: Option<PathBuf>,
-    /// The addresses of its process, if that runs.
+    /// How to reach the process, if it is running.
     pub(super) running: Option<Entry>,
-    /// Its context in the kubeconfig.
+    /// The name of the cluster's kubeconfig context.
     pub(super) context: Option<String>,
 }
 
-/// Finds the target. `--data-dir` and `--context` name it. Otherwise it is the only running cluster
-/// of the kubeconfig and, unless the user named that file, of the default directory.
+/// Finds the target, which `--data-dir` or `--context` can name explicitly. Otherwise it is the
+/// only running cluster in the kubeconfig or, unless the user named that file, in the default
+/// directory.
 ///
 /// # Errors
 ///
-/// When the arguments fit several clusters, name one of another machine, or would delete a
-/// directory that they do not name.
+/// Fails if the arguments match several clusters, name a cluster on another machine, or would
+/// delete a directory that they do not name.
 pub(super) fn resolve(down: &Down, kubeconfig: &Path, default: &Path) -> Result<Target> {
     let contexts = kubeconfig::contexts(kubeconfig);
     if let Some(directory) = &down.which.data_dir {
+        // The directory identifies the cluster, so a broken kubeconfig must not prevent the stop.
         let contexts = contexts
             .inspect_err(|error| note(&format!("The kubeconfig stays as it is: {error:#}.")));
         return of_directory(directory, &contexts.unwrap_or_default());
@@ -56,6 +58,7 @@ pub(super) fn resolve(down: &Down, kubeconfig: &Path, default: &Path) -> Result<
         };
         only_running(first, &contexts, kubeconfig)?
     };
+    // `--delete-data` only deletes the default directory or one named with `--data-dir`.
     match &target.data_dir {
         _ if !down.delete_data => {}
         Some(directory) if is_same(directory, default) => {}
@@ -76,9 +79,9 @@ pub(super) fn resolve(down: &Down, kubeconfig: &Path, default: &Path) -> Result<
     Ok(target)
 }
 
-/// The one running cluster among `first` and the contexts; `first` if none runs.
+/// Returns the only running cluster among `first` and the contexts, or `first` if none is running.
 fn only_running(first: Target, contexts: &[Context], kubeconfig: &Path) -> Result<Target> {
-    // The error of a context says that its cluster is not on this machine.
+    // An error means that the context's cluster is not on this machine.
     let others = contexts
         .iter()
         .filter_map(|context| of_context(context).ok());
@@ -108,7 +111,7 @@ fn only_running(first: Target, contexts: &[Context], kubeconfig: &Path) -> Resul
     Ok(running.into_iter().next().unwrap_or(first))
 }
 
-/// The member of a data directory.
+/// Returns the member that owns a data directory.
 fn of_directory(directory: &Path, contexts: &[Context]) -> Result<Target> {
     let context = contexts.iter().find(|context| keeps(directory, context));
     let recorded = context.and_then(Context::running_here);
@@ -125,7 +128,7 @@ fn of_directory(directory: &Path, contexts: &[Context]) -> Result<Target> {
                 })?,
         ),
         Ok(false) if directory.exists() => None,
-        // The directory is another user's, or it was deleted under its process.
+        // The directory belongs to another user, or was deleted while its process was running.
         _ => recorded,
     };
     Ok(Target {
@@ -135,7 +138,7 @@ fn of_directory(directory: &Path, contexts: &[Context]) -> Result<Target> {
     })
 }
 
-/// The cluster that wrote a context. It is an error if that was not on this machine.
+/// Returns the cluster that wrote a context. Fails if that cluster is not on this machine.
 fn of_context(context: &Context) -> Result<Target> {
     match &context.owner {
         Some(Owner::Process(_)) if context.is_from_here() => {
@@ -162,8 +165,8 @@ fn of_context(context: &Context) -> Result<Target> {
     )
 }
 
-/// Whether a directory keeps the cluster of a context. A copied context may name the same path on
-/// another machine.
+/// Returns whether a directory holds a context's cluster. The path alone is not enough, because a
+/// copied context may name the same path on another machine.
 fn keeps(directory: &Path, context: &Context) -> bool {
     matches!(&context.owner, Some(Owner::DataDir(own)) if is_same(own, directory))
         && match std::fs::read_to_string(directory.join("ca.crt")) {
@@ -182,7 +185,8 @@ fn is_same(one: &Path, other: &Path) -> bool {
     real(one).is_some_and(|one| Some(one) == real(other))
 }
 
-/// The command that stops exactly one cluster: that of a data directory, or else that of a context.
+/// Returns the command line that stops one specific cluster, identified by its data directory or
+/// else by its context.
 pub(in crate::command) fn command(
     data_dir: Option<&Path>,
     context: Option<&str>,

@@ -1,4 +1,4 @@
-//! The stand-in for kube-apiserver: a cluster in memory, configured by that server's flags.
+//! The stand-in for kube-apiserver: an in-memory cluster configured by kube-apiserver's flags.
 //! `docs/reference/envtest.md` lists them.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -14,8 +14,8 @@ use super::{Options, etcd};
 use crate::descriptions;
 use crate::terminal::interrupted;
 
-/// The flags about logs, tuning, and the way to etcd. The public key of tokens follows from the
-/// private one.
+/// Flags that are safe to ignore, such as those for logging, tuning and connecting to etcd. The
+/// public key for tokens is derived from the private key.
 const HARMLESS: &[&str] = &[
     "advertise-address",
     "alsologtostderr",
@@ -133,7 +133,7 @@ fn configure(
     }
 
     let policy = flags.one("audit-policy-file");
-    // kube-apiserver, too, writes no audit log without a policy.
+    // Like kube-apiserver, write no audit log without a policy.
     if let Some((file, policy)) = flags.one("audit-log-path").zip(policy) {
         if file == "-" {
             return Err(refusal("audit-log-path", &file, "Coracle needs a file"));
@@ -157,7 +157,7 @@ fn configure(
         key: file("tls-private-key-file", Some("apiserver.key"))?.context(missing)?,
         client_authorities: file("client-ca-file", None)?,
         token_key: file("service-account-signing-key-file", None)?,
-        // The first issuer signs, and further ones only verify.
+        // Only the first issuer signs tokens. The others are just for verification.
         issuer: flags.all("service-account-issuer").into_iter().next(),
         service_range: flags.read(
             "service-cluster-ip-range",
@@ -175,7 +175,7 @@ fn configure(
     Ok(builder.stand_in(stand_in))
 }
 
-/// Takes the flags of which Coracle follows only some values.
+/// Consumes the flags for which Coracle supports only certain values.
 fn check_fixed(flags: &mut Flags) -> Result<()> {
     for (name, value) in [
         ("allow-privileged", "true"),
@@ -192,13 +192,14 @@ fn check_fixed(flags: &mut Flags) -> Result<()> {
             "Coracle needs RBAC or Node,RBAC",
         ));
     }
+    // The served API versions are fixed, so accept only settings that change nothing.
     for setting in flags.list("runtime-config") {
         let (name, value) = setting.split_once('=').unwrap_or((&setting, "true"));
         let is_served = Registry::builtin()
             .group_versions()
             .into_iter()
             .any(|version| version.to_string() == name);
-        // A name such as `api/all` or a single resource is no version.
+        // Names such as `api/all` or a single resource do not identify a version.
         let is_version = name
             .rsplit('/')
             .next()

@@ -1,5 +1,5 @@
-//! The stand-in for etcd. It stores nothing: it answers envtest's health check, and lets one API
-//! server start.
+//! The stand-in for etcd. It stores nothing. It only answers envtest's health check and allows one
+//! API server to start.
 
 use std::convert::Infallible;
 use std::path::Path;
@@ -17,11 +17,11 @@ use tokio::net::{TcpListener, TcpStream};
 use super::flags::{Flags, refusal};
 use crate::terminal::{interrupted, note};
 
-/// Where an API server announces its start.
+/// The path at which an API server registers when it starts.
 const CLAIM: &str = "/coracle/claim";
-/// How long an API server waits for the answer to that.
+/// How long an API server waits for the response to its registration.
 const CLAIM_WAIT: Duration = Duration::from_secs(2);
-/// The flags about peers, logs and tuning.
+/// Flags for peers, logging and tuning, which are safe to ignore.
 const HARMLESS: &[&str] = &[
     "advertise-client-urls",
     "auto-compaction-",
@@ -96,7 +96,7 @@ fn answer(path: &str, is_claimed: &AtomicBool) -> Response<Full<Bytes>> {
     response
 }
 
-/// The host and the port of a URL without TLS.
+/// Returns the host and port of a plain HTTP URL.
 fn address_of(url: &str) -> Option<String> {
     let url = url
         .parse::<Uri>()
@@ -105,8 +105,8 @@ fn address_of(url: &str) -> Option<String> {
     Some(format!("{}:{}", url.host()?, url.port_u16()?))
 }
 
-/// Refuses a second API server on one etcd. The suite expects the first one's objects there, and
-/// would silently find none.
+/// Fails if another API server has already used this etcd. The suite would expect the first
+/// server's objects to still be there, and would silently find none.
 pub(super) async fn claim(url: &str) -> Result<()> {
     let ask = async {
         let stream = TokioIo::new(TcpStream::connect(address_of(url)?).await.ok()?);

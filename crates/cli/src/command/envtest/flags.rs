@@ -1,14 +1,14 @@
-//! The flags of a Go program. A stand-in takes the known flags, and refuses all others.
+//! Parses Go-style flags. A stand-in consumes the flags that it knows and rejects the rest.
 
 use anyhow::{Result, anyhow, bail};
 
-/// The flags that nothing has taken yet, as names and values in their order.
+/// The flags that have not been consumed yet, as names and values in their original order.
 #[derive(Debug)]
 pub(super) struct Flags(Vec<(String, String)>);
 
 impl Flags {
-    /// Reads `--name=value`, `--name value` and `--name`, which means true. Drops the flags that
-    /// the user wants ignored.
+    /// Parses `--name=value`, `--name value` and `--name`, which means true. Drops the flags listed
+    /// in `ignored`.
     pub(super) fn parse(words: Vec<String>, ignored: &[String]) -> Result<Self> {
         let mut flags = Vec::new();
         let mut words = words.into_iter().filter(|word| !word.is_empty()).peekable();
@@ -45,12 +45,12 @@ impl Flags {
         values.filter(|value| !value.is_empty()).collect()
     }
 
-    /// Takes a flag whose last value counts.
+    /// Takes a flag and returns its last value.
     pub(super) fn one(&mut self, name: &str) -> Option<String> {
         self.all(name).pop()
     }
 
-    /// Takes a flag, and reads its value. `wanted` describes the values that `read` accepts.
+    /// Takes a flag and parses its value. `wanted` describes the values that `read` accepts.
     pub(super) fn read<T>(
         &mut self,
         name: &str,
@@ -63,7 +63,7 @@ impl Flags {
         self.one(name).map(read).transpose()
     }
 
-    /// Takes the items of a flag with commas.
+    /// Takes a comma-separated flag and returns its items.
     pub(super) fn list(&mut self, name: &str) -> Vec<String> {
         let values = self.all(name);
         let items = values
@@ -76,8 +76,8 @@ impl Flags {
             .collect()
     }
 
-    /// Refuses the first flag that is left and not harmless. A harmless name that ends in `-` is a
-    /// prefix.
+    /// Fails on the first remaining flag that is not in `harmless`. An entry that ends in `-`
+    /// matches as a prefix.
     pub(super) fn finish(self, harmless: &[&str]) -> Result<()> {
         let is_harmless = |name: &str| {
             harmless
@@ -99,7 +99,7 @@ impl Flags {
     }
 }
 
-/// The error for a flag that Coracle cannot follow.
+/// Returns the error for an unsupported flag.
 pub(super) fn refusal(name: &str, value: &str, why: &str) -> anyhow::Error {
     anyhow!(
         "--{name}={value} is not supported: {why}. To run without it, give `coracle envtest` the option --ignore-flag {name}"

@@ -1,4 +1,4 @@
-//! The service on macOS. Source of the rules: launchd.plist(5) and launchctl(1).
+//! The service on macOS. See launchd.plist(5) and launchctl(1).
 
 use std::path::{Path, PathBuf};
 
@@ -51,7 +51,7 @@ impl Manager {
             "RunAtLoad": true,
             "KeepAlive": {"SuccessfulExit": false},
             "ExitTimeOut": 90,
-            // launchd throttles the processor and the disk of other types, which would delay
+            // launchd throttles CPU and disk I/O for other process types, which would delay
             // heartbeats.
             "ProcessType": "Interactive",
             "StandardOutPath": log,
@@ -84,7 +84,7 @@ impl Manager {
     }
 
     pub(super) fn restart(self, data_dir: &Path) -> Result<()> {
-        // launchd would create the file for every user to read.
+        // Create the log first, because launchd would make it world-readable.
         background::open(&background::output_path(data_dir)?)
             .context("cannot create the service's log")?;
         self.unload()?;
@@ -106,8 +106,8 @@ impl Manager {
     }
 
     fn unload(self) -> Result<()> {
-        // The command also fails for a job that is not loaded or still stops, so only the state
-        // counts.
+        // The command also fails for a job that is not loaded or is still stopping, so rely on the
+        // job's state instead.
         let asked = output("launchctl", &["bootout", &self.target()]);
         until("stop", || Ok(self.property("state").is_none()))
             .map_err(|late| asked.err().unwrap_or(late))

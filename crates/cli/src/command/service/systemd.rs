@@ -1,4 +1,4 @@
-//! The service on Linux. Source of the rules: systemd.service(5) and systemd.syntax(7).
+//! The service on Linux. See systemd.service(5) and systemd.syntax(7).
 
 use std::path::{Path, PathBuf};
 
@@ -10,7 +10,7 @@ use crate::terminal::note;
 
 const NAME: &str = "coracle.service";
 
-/// The systemd of the system, for root, or that of the user.
+/// The systemd instance: the system's for root, and the user's own otherwise.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Manager {
     System,
@@ -41,7 +41,8 @@ impl Manager {
             .program_arguments
             .split_first()
             .context("the service has no program")?;
-        // systemd expands no variable in the program's own path.
+        // systemd does not expand variables in the executable's path, so only arguments need `$`
+        // escaped.
         let mut words = vec![quoted(program)];
         words.extend(arguments.iter().map(|word| quoted(word).replace('$', "$$")));
         let variables = launch
@@ -101,7 +102,7 @@ impl Manager {
     pub(super) fn restart(self, _data_dir: &Path) -> Result<()> {
         self.ask(&["daemon-reload"])?;
         self.ask(&["enable", NAME])?;
-        // Without lingering a user's services run only during a login.
+        // Without lingering, a user's services only run while the user is logged in.
         if self == Manager::User
             && output("loginctl", &["--no-ask-password", "enable-linger"]).is_err()
         {
@@ -139,8 +140,8 @@ impl Manager {
 }
 
 fn text(manager: Manager, command: &str, variables: &str) -> String {
-    // `After` also orders the stop: the member ends while the network and Docker Engine are still
-    // there. `User` sets HOME.
+    // `After` also orders shutdown, so the member exits while the network and Docker Engine are
+    // still up. `User` sets HOME.
     let (order, user, target) = match manager {
         Manager::System => (
             "Wants=network-online.target\nAfter=network-online.target docker.service\n",
@@ -170,7 +171,7 @@ WantedBy={target}.target
     )
 }
 
-/// One word of a unit.
+/// Quotes one word for a unit file.
 fn quoted(text: &str) -> String {
     if text
         .chars()

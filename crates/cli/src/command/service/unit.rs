@@ -1,4 +1,4 @@
-//! What a service runs, whichever manager starts it.
+//! The command and environment of a service, independent of the service manager.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -13,7 +13,8 @@ use super::Manager;
 use crate::args::Up;
 use crate::{connection, kubeconfig};
 
-/// The variables that change where a member finds its keys, Docker Engine and registry logins.
+/// The environment variables that a service inherits. They affect logging and where a member finds
+/// its keys, Docker Engine and registry credentials.
 const VARIABLES: [&str; 4] = [
     "XDG_CONFIG_HOME",
     "DOCKER_HOST",
@@ -21,7 +22,7 @@ const VARIABLES: [&str; 4] = [
     "RUST_LOG",
 ];
 
-/// A program with its arguments and its environment. The names are launchd's.
+/// A command line and its environment. The field names match launchd's keys.
 #[derive(Debug, Deserialize, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct Launch {
@@ -30,7 +31,7 @@ pub(super) struct Launch {
     pub(super) environment_variables: BTreeMap<String, String>,
 }
 
-/// The file of a service, in its manager's format.
+/// A service file in its manager's format.
 #[derive(Debug)]
 pub(super) struct Unit {
     pub(super) text: String,
@@ -38,7 +39,7 @@ pub(super) struct Unit {
 }
 
 impl Launch {
-    /// The data directory among the arguments.
+    /// Returns the value of the `--data-dir` argument.
     pub(super) fn data_dir(&self) -> PathBuf {
         self.program_arguments
             .iter()
@@ -49,10 +50,10 @@ impl Launch {
 }
 
 impl Unit {
-    /// The unit for these options of `up`. Every path in it is absolute, because the manager starts
-    /// the program elsewhere.
+    /// Builds the unit for these `up` options. All paths are made absolute, because the service
+    /// starts in a different working directory.
     ///
-    /// Without options it keeps the options and the environment of the `installed` unit, whose text
+    /// If `options` is empty, keeps the options and environment of the `installed` unit, whose text
     /// may be empty.
     pub(super) fn new(manager: Manager, options: &[String], installed: &str) -> Result<Self> {
         let kept = options.is_empty() && !installed.is_empty();
@@ -60,6 +61,7 @@ impl Unit {
         let kept = kept
             .then(|| Manager::parse(installed).context(damaged))
             .transpose()?;
+        // Skip the first two arguments, which are the binary and `up`.
         let options = kept
             .as_ref()
             .and_then(|kept| kept.program_arguments.get(2..))
@@ -97,6 +99,8 @@ impl Unit {
             option("data-dir", data_dir.as_os_str())?,
             option("kubeconfig", kubeconfig.as_os_str())?,
         ]);
+        // Copy only the options that the user passed, so that defaults are not frozen into the
+        // unit.
         for argument in command.get_arguments() {
             let id = argument.get_id().as_str();
             let name = argument.get_long().unwrap_or_default();

@@ -1,8 +1,8 @@
-//! The service on Windows: at the user's login, Windows starts a supervisor, which restarts a
-//! failed member.
+//! The service on Windows. At login, Windows starts a supervisor that restarts the member if it
+//! fails.
 //!
-//! A service of the system would need the user's password, or would run guests and the user's files
-//! with the system's rights. Source:
+//! A system service would either need the user's password, or would run guests and the user's files
+//! with system privileges. See
 //! <https://learn.microsoft.com/en-us/windows/win32/setupapi/run-and-runonce-registry-keys>.
 
 use std::fs::{self, File};
@@ -19,17 +19,16 @@ use super::{remove_unit, until};
 use crate::command::down;
 use crate::{background, connection};
 
-/// The registry's key with the programs of a login, and this program's value in it.
+/// The registry key that lists the programs to start at login.
 const RUN: &str = r"Software\Microsoft\Windows\CurrentVersion\Run";
 const NAME: &str = "Coracle";
-/// How often the supervisor looks at the member and at the unit.
+/// How often the supervisor checks the member and the unit.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
-/// As in the unit for systemd.
+/// The same delay as in the systemd unit.
 const RESTART_DELAY: Duration = Duration::from_secs(5);
 const STOP_WAIT: Duration = Duration::from_secs(90);
 
-/// The supervisor of this user. Beside the unit it locks one file, and writes the member's id into
-/// another.
+/// This user's supervisor. It keeps a lock file and the member's PID file next to the unit.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Manager;
 
@@ -85,17 +84,19 @@ impl Manager {
 
     pub(super) fn restart(self, _data_dir: &Path) -> Result<()> {
         let program = std::env::current_exe()?;
-        // The registry's command may have only 260 characters, so the options are in the unit.
+        // A command in the registry is limited to 260 characters, so the options live in the unit.
         let line = format!("\"{}\" service supervise", program.display());
         CURRENT_USER
             .create(RUN)
             .and_then(|key| key.set_string(NAME, line))
             .context("cannot write the registry")?;
+        // An earlier supervisor exits by itself when it sees that the unit was rewritten.
         until("stop", || Ok(!self.is_supervised()?))?;
         let pid_file = self.path()?.with_extension("pid");
         fs::write(&pid_file, "")?;
         let mut command = Command::new(program);
-        // Windows deletes no folder in which a process works, so the supervisor leaves the user's.
+        // Windows cannot delete a process's working directory, so move the supervisor out of the
+        // user's.
         command
             .args(["service", "supervise"])
             .current_dir(pid_file.with_file_name(""));
@@ -124,7 +125,7 @@ impl Manager {
             .is_ok_and(|file| file.try_lock_shared().is_err()))
     }
 
-    /// Runs the member until it ends without a failure, or until its unit is replaced or removed.
+    /// Runs the member until it exits successfully, or until its unit is replaced or removed.
     pub(super) async fn supervise(self) -> Result<()> {
         let path = self.path()?;
         let written = || path.metadata().and_then(|found| found.modified()).ok();
@@ -151,7 +152,7 @@ impl Manager {
                     .stdout(output.try_clone()?)
                     .stderr(output),
             )?;
-            // Only `service` reads the id, so a full disk must not end the supervision.
+            // Only `service` reads the PID, so a full disk must not stop the supervisor.
             let _ = fs::write(path.with_extension("pid"), member.id().to_string());
             while member.try_wait()?.is_none() && written() == version {
                 tokio::time::sleep(LOOK_INTERVAL).await;
@@ -160,7 +161,7 @@ impl Manager {
                 Some(status) if status.success() => break,
                 Some(_) => tokio::time::sleep(RESTART_DELAY).await,
                 None => {
-                    // Windows has no SIGTERM, so the supervisor asks through the API first.
+                    // Windows has no SIGTERM, so request a graceful stop through the API first.
                     if let Ok(Some(entry)) = connection::entry_of(&data_dir) {
                         let _ =
                             tokio::time::timeout(STOP_WAIT, down::stop(&entry, Some(&data_dir)))

@@ -1,4 +1,4 @@
-//! Which nodes a DaemonSet's template fits, and how a pod is pinned to its node.
+//! Decides which nodes a DaemonSet's template fits, and pins each pod to its node.
 
 use std::sync::Arc;
 
@@ -14,8 +14,8 @@ use crate::object::value_of;
 use crate::pod::PodEntry;
 
 const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
-/// The taints below `node.kubernetes.io/` that every daemon tolerates: a node may need its daemons
-/// to recover.
+/// The `node.kubernetes.io/` taints that every daemon tolerates, because a node may need its
+/// daemons to recover.
 const TOLERATED: [(&str, &str); 6] = [
     ("not-ready", "NoExecute"),
     ("unreachable", "NoExecute"),
@@ -30,9 +30,9 @@ const TOLERATED: [(&str, &str); 6] = [
 pub(super) enum Fit {
     /// The node should have a pod.
     Runs,
-    /// The node gets no pod, but keeps the one that it has.
+    /// The node gets no new pod, but keeps an existing one.
     Stays,
-    /// The node loses its pod.
+    /// The node's pod must be deleted.
     Leaves,
 }
 
@@ -43,11 +43,12 @@ struct Node {
     spec: Value,
 }
 
-/// The demands of a pod template on nodes.
+/// A pod template's requirements for nodes.
 pub(super) struct Placement<'a> {
     node_name: &'a str,
     required: RequiredNodes,
-    /// The template's tolerations with those of every daemon: as a pod gets them, and parsed.
+    /// The template's tolerations plus those of every daemon, both as JSON for new pods and in
+    /// parsed form.
     tolerations: (Vec<Value>, Vec<Toleration>),
 }
 
@@ -77,6 +78,7 @@ impl<'a> Placement<'a> {
         let labels = &node.metadata().labels;
         let is_selected =
             ["", name].contains(&self.node_name) && self.required.matches(name, labels);
+        // If the Node cannot be decoded, change nothing on it.
         let Some(node) = view.decode::<Node>(node) else {
             return Fit::Stays;
         };
@@ -94,7 +96,7 @@ impl<'a> Placement<'a> {
         }
     }
 
-    /// Completes the spec of the pod for a node.
+    /// Adds the node affinity and tolerations that pin a pod to `node`.
     pub(super) fn pin(&self, spec: &mut Value, node: &str) {
         let term =
             json!({"matchFields": [{"key": "metadata.name", "operator": "In", "values": [node]}]});
@@ -103,7 +105,7 @@ impl<'a> Placement<'a> {
     }
 }
 
-/// The node that a pod is bound to or waits for; empty if it names none.
+/// Returns the node that a pod is bound or pinned to, or an empty string if there is none.
 pub(super) fn node_of(view: &View, entry: &PodEntry) -> String {
     if !entry.pod.spec.node_name.is_empty() {
         return entry.pod.spec.node_name.clone();

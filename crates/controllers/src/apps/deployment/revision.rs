@@ -1,5 +1,5 @@
-//! Revisions: which set has which template, the annotations that `kubectl rollout history` and
-//! `undo` read, and how long old sets stay.
+//! Revisions: matching sets to templates, the annotations that `kubectl rollout history` and `undo`
+//! read, and the cleanup of old sets.
 
 use coracle_api::ObjectKey;
 use coracle_api::resources::{REPLICA_SET, REPLICA_SETS};
@@ -14,12 +14,12 @@ use crate::object::{controller_reference, count, delete, patch};
 use crate::workload::template_hash;
 use crate::{Action, Context};
 
-/// How many pods the deployment wanted when a set was last sized.
+/// The annotation with the Deployment's desired replicas when a set was last sized.
 pub(super) const DESIRED: &str = "deployment.kubernetes.io/desired-replicas";
-/// How many it allowed at most then.
+/// The annotation with the Deployment's maximum replicas, including surge, at that time.
 pub(super) const MAX: &str = "deployment.kubernetes.io/max-replicas";
 const REVISION_HISTORY: &str = "deployment.kubernetes.io/revision-history";
-/// Annotations of a deployment that are not its sets'.
+/// The Deployment annotations that are not copied to its sets.
 const NOT_COPIED: [&str; 7] = [
     coracle_api::annotations::scale_to_zero::STOPPED_REPLICAS,
     DESIRED,
@@ -29,18 +29,18 @@ const NOT_COPIED: [&str; 7] = [
     LAST_APPLIED_ANNOTATION,
     "deprecated.deployment.rollback.to",
 ];
-/// How many bytes of earlier revisions a set keeps.
+/// The maximum length of a set's revision history annotation, in bytes.
 const HISTORY_BYTES_MAX: usize = 2000;
-/// How many old sets are kept where `revisionHistoryLimit` says nothing.
+/// The default of `revisionHistoryLimit`.
 const HISTORY_DEFAULT: i64 = 10;
 
-/// Whether a set was made from the deployment's template: equal but for the hash.
+/// Whether a set's template equals the Deployment's, ignoring the hash label.
 pub(super) fn same_template(set: &Value, deployment: &Value) -> bool {
     plain_template(set) == plain_template(deployment)
 }
 
-/// A template without the hash, and without empty metadata, which is the same whether it is written
-/// or not.
+/// Returns a template for comparison, without the hash label and without empty metadata fields,
+/// which are equivalent to absent ones.
 fn plain_template(workload: &Value) -> Value {
     let mut template = Workload(workload).spec().template().json().clone();
     if let Some(labels) = template["metadata"]["labels"].as_object_mut() {
@@ -63,8 +63,8 @@ impl ReplicaSet {
 }
 
 impl Rollout<'_> {
-    /// Keeps the new set's annotations and the deployment's revision right. Without a new set,
-    /// makes it if `create` is asked for; whether there was a set already.
+    /// Updates the new set's annotations and the Deployment's revision. If there is no new set and
+    /// `create` is true, creates it. Returns whether the set already existed.
     pub(super) fn keep_revisions(&mut self, create: bool) -> bool {
         let revision = self
             .old()
@@ -98,7 +98,7 @@ impl Rollout<'_> {
             if ready_differs {
                 body["spec"] = json!({"minReadySeconds": min_ready});
             }
-            // Its size is set in the next step: two patches of one set at once would conflict.
+            // Resize the set in the next step, because two patches of it at once would conflict.
             self.actions.push(patch(&set.object, None, body));
             self.sets[index].target = set.replicas;
         }
@@ -107,7 +107,7 @@ impl Rollout<'_> {
         true
     }
 
-    /// Gives the deployment the revision of its new set, once that set has it.
+    /// Copies the new set's revision to the Deployment, after the set has been written.
     fn number_deployment(&mut self, revision: i64, set: ObjectKey) {
         let text = revision.to_string();
         if Workload(self.value)
@@ -118,9 +118,9 @@ impl Rollout<'_> {
         {
             let body = json!({"metadata": {"annotations": {DEPLOYMENT_REVISION_ANNOTATION: text}}});
             let key = self.object.key().clone();
-            // It goes out behind the status, and without a precondition: the status has one. As a
-            // write of the status it does not raise the generation, which an annotation of the
-            // Deployment itself would.
+            // This patch is sent after the status patch and has no precondition, since that one
+            // already does. It goes through the status subresource, because annotating the
+            // Deployment directly would increment its generation.
             let patch = Action::Patch {
                 key: key.clone(),
                 subresource: Some("status"),
@@ -147,8 +147,8 @@ impl Rollout<'_> {
             &format!("{}-{hash}", self.object.key().name),
         );
         if self.context.view.object(&key).is_some() {
-            // The name belongs to a set of another owner or template: the next hash has another
-            // number in it.
+            // The name belongs to a set with another owner or template. Incrementing the collision
+            // count changes the next hash.
             let body = json!({"status": {"collisionCount": collisions + 1}});
             self.actions.push(patch(self.object, Some("status"), body));
             return;
@@ -197,8 +197,8 @@ impl Rollout<'_> {
         self.number_deployment(revision, key);
     }
 
-    /// Deletes the old sets that are more than `revisionHistoryLimit`, of the lowest revisions, if
-    /// nothing runs in them.
+    /// Deletes the old sets beyond `revisionHistoryLimit`, lowest revision first, provided that
+    /// they have no pods.
     pub(super) fn clean_up(&mut self) {
         let limit = self
             .spec()
@@ -230,7 +230,8 @@ impl Rollout<'_> {
     }
 }
 
-/// The earlier revisions of a set that becomes the newest again.
+/// Returns the revision history annotation of a set that becomes the newest again, as in a
+/// rollback.
 fn history_with(set: &ReplicaSet) -> Option<String> {
     let last = set.annotation(DEPLOYMENT_REVISION_ANNOTATION)?;
     let Some(before) = set
@@ -249,7 +250,7 @@ fn history_with(set: &ReplicaSet) -> Option<String> {
     Some(history)
 }
 
-/// Whether any pod of the old sets may still run. `Recreate` waits for those.
+/// Whether a set has any pod that may still be running. `Recreate` waits for those.
 pub(super) fn runs(context: Context<'_>, set: &ReplicaSet) -> bool {
     context
         .pods

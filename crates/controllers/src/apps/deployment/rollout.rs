@@ -1,4 +1,4 @@
-//! The two ways from one template to the next: rolling, and all at once.
+//! The two rollout strategies: `RollingUpdate` and `Recreate`.
 
 use coracle_api::typed::Workload;
 use serde_json::Value;
@@ -6,8 +6,9 @@ use serde_json::Value;
 use super::{Rollout, recreates, revision};
 use crate::workload::share;
 
-/// `maxSurge` and `maxUnavailable` as numbers of pods. A percentage rounds up for the first and
-/// down for the second. Without surge, at least one pod may be unavailable.
+/// Returns `maxSurge` and `maxUnavailable` as numbers of pods. A percentage is rounded up for the
+/// first and down for the second. Without surge, at least one pod may be unavailable, or the
+/// rollout could never progress.
 pub(super) fn surge_and_unavailable(deployment: &Value, replicas: i64) -> (i64, i64) {
     if recreates(deployment) {
         return (0, 0);
@@ -28,13 +29,13 @@ pub(super) fn surge_and_unavailable(deployment: &Value, replicas: i64) -> (i64, 
 }
 
 impl Rollout<'_> {
-    /// How many replicas the new set gets, from how many it has.
+    /// Returns the number of replicas that the new set should have, given its current number.
     pub(super) fn size_of_new_set(&self, current: i64) -> i64 {
         if recreates(self.value) {
             return self.replicas;
         }
-        // An old set may still have pods above its size. Kubernetes ignores them, and so exceeds
-        // `maxSurge` for a moment.
+        // An old set may still have more pods than its size. Kubernetes ignores them, and so
+        // briefly exceeds `maxSurge`.
         let surplus =
             |index: usize| (self.sets[index].status().replicas() - self.sets[index].target).max(0);
         let room =
@@ -46,8 +47,8 @@ impl Rollout<'_> {
         }
     }
 
-    /// A rolling update: up with the new set if there is room, else down with the old ones as far
-    /// as availability allows.
+    /// Takes one step of a rolling update. It scales the new set up if there is room, and otherwise
+    /// scales the old sets down as far as availability allows.
     pub(super) fn roll(&mut self) {
         let existed = self.keep_revisions(true);
         if existed && self.actions.is_empty() && !self.grow() {
@@ -56,7 +57,8 @@ impl Rollout<'_> {
         self.finish(existed);
     }
 
-    /// `Recreate`: first every old pod goes, then the new set comes.
+    /// Takes one step of a `Recreate` rollout. All old pods must be gone before the new set is
+    /// created.
     pub(super) fn recreate(&mut self) {
         let old_has_pods = self.old().any(|index| self.sets[index].replicas > 0);
         if old_has_pods {
@@ -87,7 +89,7 @@ impl Rollout<'_> {
         self.report_progress();
     }
 
-    /// Sets the size of the new set; whether it changed.
+    /// Sets the target size of the new set, and returns whether it changed.
     fn grow(&mut self) -> bool {
         let Some(index) = self.new else { return false };
         let current = self.sets[index].replicas;
@@ -100,13 +102,15 @@ impl Rollout<'_> {
         target != current
     }
 
-    /// Takes replicas off the old sets, the ones that do not work first, and keeps enough
+    /// Scales the old sets down, removing unavailable replicas first and keeping enough pods
     /// available.
     fn shrink(&mut self) {
         let minimum = self.replicas - self.max_unavailable;
         let (new_size, new_available) = self.new.map_or((0, 0), |index| {
             (self.sets[index].replicas, self.sets[index].available())
         });
+        // The new set's unavailable pods are subtracted, so that a broken template cannot take down
+        // more old pods than allowed.
         let mut may_go = self.total() - minimum - (new_size - new_available);
         if may_go <= 0 {
             return;
@@ -127,7 +131,7 @@ impl Rollout<'_> {
         }
     }
 
-    /// Whether the rollout has arrived, going by the sets as they are.
+    /// Whether the rollout is complete and the status has observed the current generation.
     pub(super) fn is_complete(&self) -> bool {
         self.has_arrived()
             && Workload(self.value).status().observed_generation()

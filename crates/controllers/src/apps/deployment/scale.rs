@@ -1,5 +1,5 @@
-//! A deployment whose size changed, or that is paused: its sets grow and shrink in proportion, and
-//! no template moves.
+//! Scaling of a resized or paused Deployment. Its sets grow and shrink proportionally, and the
+//! rollout does not advance.
 
 use std::cmp::Reverse;
 
@@ -9,7 +9,7 @@ impl Rollout<'_> {
     /// Sizes the sets for the deployment's replicas.
     pub(super) fn scale(&mut self) {
         if !self.actions.is_empty() {
-            // A set's annotations are being written: its size follows when they are.
+            // A set's annotations are being written. Resize it afterward, to avoid a conflict.
             return;
         }
         let active: Vec<usize> = (0..self.sets.len())
@@ -33,7 +33,7 @@ impl Rollout<'_> {
         }
     }
 
-    /// The new set has, and has available, all that the deployment wants.
+    /// Whether the new set has all the desired replicas, and all of them are available.
     fn is_saturated(&self) -> bool {
         let Some(index) = self.new else { return false };
         let set = &self.sets[index];
@@ -56,8 +56,8 @@ impl Rollout<'_> {
                 .iter()
                 .map(|index| self.sets[*index].replicas)
                 .sum::<i64>();
-        // The largest first; of equal ones the newest grows and the oldest shrinks first. Sets are
-        // in order of age.
+        // Largest first. Among sets of equal size, the newest grows first and the oldest shrinks
+        // first. Indexes are in order of age.
         active.sort_by_key(|index| {
             let age = if change > 0 {
                 -(*index as i64)
@@ -72,13 +72,14 @@ impl Rollout<'_> {
             self.sets[*index].target += share;
             changed += share;
         }
+        // The largest set absorbs what rounding left over.
         if let Some(largest) = active.first() {
             let set = &mut self.sets[*largest];
             set.target = (set.target + change - changed).max(0);
         }
     }
 
-    /// A set's part of a change, of which `changed` is given away already.
+    /// Returns a set's proportional part of `change`, of which `changed` is already assigned.
     fn share(&self, index: usize, change: i64, changed: i64) -> i64 {
         let set = &self.sets[index];
         if change == 0 || change == changed {

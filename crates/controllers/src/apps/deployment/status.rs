@@ -1,4 +1,4 @@
-//! Where a rollout stands: counts, conditions, and the deadline for progress.
+//! The status of a rollout: counts, conditions and the progress deadline.
 
 use coracle_api::ObjectKey;
 use coracle_api::typed::{Condition, Workload, WorkloadStatus};
@@ -14,7 +14,7 @@ const NEW_SET_AVAILABLE: &str = "NewReplicaSetAvailable";
 const PAUSED: &str = "DeploymentPaused";
 pub(super) const CREATE_ERROR: &str = "ReplicaSetCreateError";
 
-/// The message about a set that the API server refused.
+/// Returns the message for a set whose creation the API server rejected.
 pub(super) fn create_error(failure: &Failure) -> String {
     format!(
         "Failed to create new replica set {:?}: {}",
@@ -69,7 +69,7 @@ impl Rollout<'_> {
             && self.sets.iter().all(|set| set.target == set.replicas)
     }
 
-    /// The counts and the condition `Available`, without a word on progress.
+    /// Writes the counts and the `Available` condition, without evaluating progress.
     pub(super) fn report(&mut self) {
         let counts = self.counts();
         let (status, reason, message) =
@@ -98,8 +98,8 @@ impl Rollout<'_> {
             "terminatingReplicas": self.sum(|set| set.terminating_replicas().unwrap_or(0)),
             "conditions": if self.conditions.is_empty() { Value::Null } else { self.conditions.clone().into() },
         });
-        // A collision was written to the status already: the revision that was read is gone by
-        // then.
+        // Skip the status if a collision count is already being written, since that patch makes the
+        // revision that was read stale.
         if !self
             .actions
             .iter()
@@ -111,7 +111,7 @@ impl Rollout<'_> {
         }
     }
 
-    /// The status with the condition `Progressing`, and a look at the deadline.
+    /// Updates the `Progressing` condition, checks the deadline, and writes the status.
     pub(super) fn report_progress(&mut self) {
         let now = self.context.now.wall;
         self.copy_failure();
@@ -138,6 +138,8 @@ impl Rollout<'_> {
                     &format!("{subject} has successfully progressed."),
                 );
             } else if counts.is_ahead_of(before) {
+                // Removing the condition forces a new `lastUpdateTime`, which restarts the
+                // deadline. The transition time is restored below.
                 remove_condition(&mut self.conditions, PROGRESSING);
                 self.set_condition(
                     PROGRESSING,
@@ -156,14 +158,15 @@ impl Rollout<'_> {
                     &format!("{subject} has timed out progressing."),
                 );
             } else if let Some(last) = last_progress.filter(|_| !overdue) {
+                // Nothing else would trigger a reconcile when the deadline passes.
                 self.outcome.requeue_after = Some((last + deadline).saturating_since(now));
             }
         }
         self.report();
     }
 
-    /// A set is being created for the template. After a refusal the status reports that, until the
-    /// set exists.
+    /// Records that a set is being created for the template. If the creation was rejected, the
+    /// status reports the error until the set exists.
     pub(super) fn note_new_set(&mut self, set: &ObjectKey) {
         let refusal = self
             .context
@@ -184,7 +187,7 @@ impl Rollout<'_> {
         }
     }
 
-    /// A set of an earlier revision has the template.
+    /// Records that an existing set has the current template.
     pub(super) fn note_found_set(&mut self) {
         if let Some(index) = self.new
             && self.deadline().is_some()
@@ -200,7 +203,7 @@ impl Rollout<'_> {
         }
     }
 
-    /// Pausing stops the clock of the deadline, resuming starts it.
+    /// Records a pause or resume. Pausing stops the progress deadline and resuming restarts it.
     pub(super) fn note_pause(&mut self) {
         if self.deadline().is_none() {
             return;
@@ -221,7 +224,7 @@ impl Rollout<'_> {
         }
     }
 
-    /// `ReplicaFailure` is the newest set's, or else any set's.
+    /// Copies the `ReplicaFailure` condition from the new set, or else from any set that has one.
     fn copy_failure(&mut self) {
         let newest = self.new.map(|index| &self.sets[index]);
         let mut failures = newest
@@ -239,8 +242,8 @@ impl Rollout<'_> {
         }
     }
 
-    /// Sets a condition unless its status and reason are so already; deployments' conditions have a
-    /// time of update, too.
+    /// Sets a condition unless it already has this status and reason. Deployment conditions also
+    /// have a `lastUpdateTime`.
     fn set_condition(&mut self, r#type: &str, status: &str, reason: &str, message: &str) {
         let now = self.context.now.wall.rfc3339();
         let old = condition(&self.conditions, r#type);

@@ -15,7 +15,7 @@ fn harness(fixture: &str) -> Harness {
     )
 }
 
-/// `<replicas of each set>`, oldest first.
+/// Returns the replicas of each set, oldest first.
 fn sizes(h: &Harness) -> Vec<i64> {
     let view = h.world.view();
     let mut sets: Vec<_> = view.list(&REPLICA_SETS, None).collect();
@@ -99,7 +99,7 @@ fn the_new_set_grows_only_after_the_old_one_has_deleted_its_surplus() {
     let mut h = harness("deployment/web replicas=4");
     run_to_the_end(&mut h);
     h.apply("deployment/web image=v2");
-    // The ReplicaSets' controller lags behind.
+    // The ReplicaSet controller lags behind.
     for _ in 0..5 {
         crate::testing::run(&mut DeploymentController, "deployment/web", &mut h.world);
     }
@@ -176,7 +176,7 @@ fn a_stalled_rollout_is_reported_at_its_deadline_and_not_before() {
 fn recreate_ends_every_old_pod_before_the_first_new_one() {
     let mut h = harness("deployment/web replicas=2 spec.strategy.type=Recreate");
     run_to_the_end(&mut h);
-    // A pod that takes its time to end.
+    // This pod is slow to terminate.
     let slow = h.world.names(&PODS)[0].clone();
     h.apply(&format!("pod/{slow} metadata.finalizers=[\"slow\"]"));
     h.apply("deployment/web image=v2");

@@ -13,7 +13,7 @@ use crate::object::{
 use crate::workload::min_ready;
 use crate::{Action, Context, Failure};
 
-/// The numbers of a set's pods.
+/// The pod counts of a set.
 #[derive(Debug, Default)]
 pub(super) struct Counts {
     pub(super) all: usize,
@@ -22,12 +22,12 @@ pub(super) struct Counts {
     labelled: usize,
     ready: usize,
     terminating: usize,
-    /// When a pod becomes available by the mere passing of time.
+    /// The time until the next pod becomes available through `minReadySeconds` alone.
     pub(super) next: Option<Duration>,
 }
 
 impl Counts {
-    /// Sums the set's cohorts, and reads no pod.
+    /// Sums the set's cohorts without reading individual pods.
     pub(super) fn of(context: Context<'_>, object: &Object, value: &Value) -> Self {
         let template =
             LabelSelector::from_map(Workload(value).spec().template().metadata().labels().json());
@@ -50,7 +50,7 @@ impl Counts {
     }
 }
 
-/// The patch of the status, where it differs.
+/// Returns the status patch, or `None` if the status is unchanged.
 pub(super) fn of(
     context: Context<'_>,
     object: &Object,
@@ -66,8 +66,8 @@ pub(super) fn of(
         .iter()
         .find(|one| is_off && one.changes_pod_count() && one.is_lasting());
     match failure.map(Failure::describe) {
-        // Each attempt names another pod. The first message stays, or each attempt would write the
-        // status and wake the set.
+        // Each attempt's message names a different pod. Keep the first one, or every attempt would
+        // write the status and trigger another reconcile.
         Some((reason, _)) if condition(&conditions, "ReplicaFailure").reason() == reason => {}
         Some((reason, message)) => set_condition(
             &mut conditions,

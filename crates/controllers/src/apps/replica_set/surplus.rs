@@ -1,4 +1,5 @@
-//! The next pods that a shrinking set deletes. A large set ranks its pods once for many batches.
+//! Chooses the pods to delete when a set is scaled down. A large set ranks its pods once for many
+//! batches.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -12,12 +13,13 @@ use crate::pod::PodEntry;
 use crate::pod_index::members;
 use crate::workload::{BATCH_MAX, Owner, first_to_go, min_ready};
 
-/// A ranking covers one in this many pods, so a deletion costs the same in a set of any size.
+/// A ranking covers one in this many pods, so that the cost per deletion is independent of the
+/// set's size.
 const RANKED_ONE_IN: usize = 10;
-/// How long a ranking holds: deletion costs and neighbours change.
+/// How long a ranking stays valid. Deletion costs and the pods that share a node change over time.
 const RANKING_LIFE: Duration = Duration::from_secs(10);
 
-/// The unused rest of a set's last ranking.
+/// The unused remainder of a set's last ranking.
 #[derive(Debug, Default)]
 pub(super) struct Ranking {
     next: VecDeque<ObjectKey>,
@@ -25,8 +27,8 @@ pub(super) struct Ranking {
 }
 
 impl Ranking {
-    /// The next batch of the `surplus` pods; all of them after a refusal, so that the batch can
-    /// pass over the refused ones.
+    /// Returns the next batch of the `surplus` pods. After a rejection it returns all of them, so
+    /// that the batch can skip the rejected ones.
     pub(super) fn take(
         &mut self,
         context: Context<'_>,
@@ -50,7 +52,8 @@ impl Ranking {
                 .filter(|entry| entry.is_active() && set.controls(&entry.object))
                 .cloned()
                 .collect();
-            // A rolling update relies on unavailable pods going first.
+            // A rolling update relies on unavailable pods being deleted first, so the cached
+            // ranking is used only if that still holds.
             let unavailable = batch.iter().filter(|entry| {
                 entry
                     .pod

@@ -113,7 +113,7 @@ fn a_refused_create_is_reported_and_retried_with_back_off() {
         .lines()
         .filter(|line| line.starts_with("create"))
         .count();
-    // At once, and after 5, 10, 20 ms.
+    // One attempt immediately, then retries after 5, 10 and 20 ms.
     assert_eq!(creates, 4);
     assert!(h.world.log.contains(
         "Warning FailedCreate Error creating: pods \"web\" is forbidden: exceeded quota"
@@ -133,7 +133,7 @@ fn a_thousand_pods_take_few_rounds() {
     assert!(h.works < 40, "{} rounds", h.works);
 }
 
-/// Lets every pod that is there fail, as a node does that has no place for it; how many there were.
+/// Fails every existing pod, as a node without room would, and returns their number.
 fn refuse_pods(h: &mut Harness) -> usize {
     let view = h.world.view();
     let is_new =
@@ -168,7 +168,7 @@ fn pods_that_fail_at_once_are_replaced_with_a_back_off() {
         "{}",
         h.world.log
     );
-    // Another template is tried at once.
+    // A new template is tried immediately.
     h.apply("rs/web image=v2");
     h.run_until_idle();
     assert_eq!(refuse_pods(&mut h), 1);
@@ -197,8 +197,8 @@ fn a_pod_that_is_not_available_yet_goes_before_one_that_is() {
         ",
     );
     h.advance(Duration::from_secs(20));
-    // Alone on its node, and ready for a moment: by the other rules one of the two neighbours would
-    // go.
+    // This pod is alone on its node and only just became ready. The other rules would delete one of
+    // the two pods that share a node.
     h.apply("pod/web-2 ready=true");
     h.apply("rs/web replicas=2");
     h.run_until_idle();

@@ -1,7 +1,7 @@
 //! The claims of a StatefulSet, named `TEMPLATE-SET-ORDINAL`.
 //!
-//! The controller never deletes a claim. It sets the claim's owner by the retention policy, and the
-//! garbage collector deletes.
+//! The controller never deletes a claim. It sets the claim's owner according to the retention
+//! policy, and leaves the deletion to the garbage collector.
 
 use coracle_api::resources::{
     PERSISTENT_VOLUME_CLAIM, PERSISTENT_VOLUME_CLAIMS, POD, STATEFUL_SET,
@@ -16,7 +16,8 @@ use crate::Action;
 use crate::cleanup::garbage_collector::is_garbage;
 use crate::object::{controller_reference, from_template, owner_references, patch};
 
-/// The sets that a claim may belong to. The names of templates and of sets may both contain dashes.
+/// Returns the sets that a claim may belong to. There can be several, because template names and
+/// set names may both contain dashes.
 pub(super) fn sets_of(view: &View, claim: &Object) -> Vec<ObjectKey> {
     let Some((stem, _)) = split(claim.key()) else {
         return Vec::new();
@@ -51,7 +52,7 @@ impl Ordinals<'_> {
         })
     }
 
-    /// The volumes of a pod. A claim takes the place of a volume of its template's name.
+    /// Returns a pod's volumes. A claim replaces any volume with the same name as its template.
     pub(super) fn volumes(&self, of_template: List<'_, Volume<'_>>, ordinal: i64) -> Value {
         let claimed = self.claims(ordinal).map(|(template, key)| {
             json!({"name": template.metadata().name(), "persistentVolumeClaim": {"claimName": &*key.name}})
@@ -78,8 +79,8 @@ impl Ordinals<'_> {
         })
     }
 
-    /// A claim that is being deleted, or has lost its owners. A new pod would write to a volume
-    /// that is about to go.
+    /// Returns a claim of this ordinal that is being deleted or has lost its owners. A new pod must
+    /// not write to a volume that is about to be deleted.
     pub(super) fn doomed_claim(&self, ordinal: i64) -> Option<ObjectKey> {
         let view = self.round.context.view;
         self.claims(ordinal).map(|(_, key)| key).find(|key| {
@@ -88,7 +89,7 @@ impl Ordinals<'_> {
         })
     }
 
-    /// The object whose deletion takes the claims of an ordinal along.
+    /// Returns the object that should own an ordinal's claims, so that they are deleted with it.
     fn owner(&self, ordinal: i64) -> Option<(&Object, Gvk)> {
         let policy = self.spec.persistent_volume_claim_retention_policy();
         match self.pods.get(&ordinal) {
@@ -136,8 +137,8 @@ impl Ordinals<'_> {
         let is_own = |reference: &OwnerReference| own.contains(&Some(&reference.uid));
         let present = claim.metadata().controller();
         let wanted = self.owner(ordinal);
-        // A claim of another controller stays as it is. So does a free claim that no pod of the set
-        // uses.
+        // Leave a claim alone if another controller owns it, or if it has no owner and no pod of
+        // the set uses it.
         if !present.map_or(pod.is_some(), is_own)
             || present.map(|owner| &owner.uid)
                 == wanted

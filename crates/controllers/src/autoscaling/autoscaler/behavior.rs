@@ -9,14 +9,15 @@ use coracle_api::typed::{
 };
 use coracle_base::Instant;
 
-/// The entries of each list. The longest window has 240 rounds; each change of the spec adds one.
+/// The maximum number of entries in each series. The longest window has 240 rounds, and each change
+/// to the spec adds one.
 const KEPT_MAX: usize = 512;
 const SCALE_DOWN_WINDOW_SECONDS: i64 = 300;
 
 /// The reason and the message of a condition.
 type Verdict = (&'static str, &'static str);
 
-/// Numbers with their times, oldest first.
+/// Timestamped numbers, oldest first.
 #[derive(Debug, Default)]
 struct Series(VecDeque<(Instant, i64)>);
 
@@ -54,7 +55,7 @@ impl History {
         self.changes.0.pop_back();
     }
 
-    /// Moves from the current size only as far as all proposals of the window agree.
+    /// Moves from the current size only as far as all proposals in the stabilization window agree.
     pub(super) fn stabilize(
         &mut self,
         behavior: HorizontalPodAutoscalerBehavior<'_>,
@@ -62,6 +63,8 @@ impl History {
         proposal: i64,
         now: Instant,
     ) -> (i64, Verdict) {
+        // Seed the window with the current size, so that a new history cannot scale down
+        // immediately.
         if self.proposals.0.is_empty() {
             self.proposals.push(current, now);
         }
@@ -98,7 +101,7 @@ impl History {
     ) -> (i64, Verdict) {
         let least = spec.min_replicas().unwrap_or(1);
         let most = spec.max_replicas();
-        // Without a behavior Kubernetes doubles at most, but always allows four.
+        // Without a behavior, Kubernetes at most doubles the size, but always allows four replicas.
         let ceiling = self
             .reach(spec.behavior().scale_up(), 1, current, now)
             .unwrap_or((2 * current).max(4));
@@ -148,8 +151,8 @@ impl History {
         }
     }
 
-    /// The farthest size that the policies allow, upward for a `sign` of 1 and downward for -1.
-    /// `None` without policies.
+    /// Returns the furthest size that the policies allow: upward if `sign` is 1, downward if it is
+    /// -1. Returns `None` if there are no policies.
     fn reach(
         &self,
         rules: HPAScalingRules<'_>,
@@ -159,6 +162,8 @@ impl History {
     ) -> Option<i64> {
         let distances = rules.policies().map(|policy| {
             let changed: i64 = self.changes.within(policy.period_seconds(), now).sum();
+            // A policy applies to the size at the start of its period, so recent changes are
+            // subtracted.
             let start = (current - changed).clamp(0, i32::MAX.into());
             let value = policy.value();
             let step = if policy.r#type() == "Percent" {

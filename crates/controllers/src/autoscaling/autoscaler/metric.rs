@@ -1,5 +1,5 @@
-//! An item of `spec.metrics`: the request for its values, its name in messages, and its item of the
-//! status.
+//! An entry of `spec.metrics`: the request for its values, its name in messages, and its entry in
+//! the status.
 
 use coracle_api::resources::API_SERVICES;
 use coracle_api::typed::{MetricSource, MetricSpec};
@@ -13,7 +13,7 @@ use crate::Action;
 pub(super) struct Metric<'a> {
     /// `Resource`, `ContainerResource`, `Pods`, `Object` or `External`.
     pub(super) kind: &'a str,
-    /// The name of the field that describes a metric of this kind, and its value.
+    /// The name of the field that describes a metric of this kind. `source` is that field's value.
     field: &'static str,
     pub(super) source: MetricSource<'a>,
     pub(super) failure_reason: &'static str,
@@ -37,8 +37,8 @@ impl<'a> Metric<'a> {
         }
     }
 
-    /// The read of the metrics API that has this metric. Adapters serve the custom and the external
-    /// API as APIServices.
+    /// Returns the request to the metrics API that provides this metric. Adapters serve the custom
+    /// and external metrics APIs as APIServices.
     pub(super) fn request(
         &self,
         view: &View,
@@ -94,7 +94,7 @@ impl<'a> Metric<'a> {
         }
     }
 
-    /// The part of a path that names `describedObject`.
+    /// Returns the part of the path that identifies `describedObject`.
     fn described(&self, view: &View) -> String {
         let object = self.source.described_object();
         let version = object.api_version();
@@ -108,7 +108,7 @@ impl<'a> Metric<'a> {
         {
             _ if group.is_empty() && kind == "Namespace" => "metrics".to_owned(),
             Some(resource) => format!("{}/{name}", resource.published()),
-            // The adapter's refusal names the unknown kind.
+            // Send the request anyway: the adapter's error will name the unknown kind.
             None => format!("{kind}/{name}"),
         }
     }

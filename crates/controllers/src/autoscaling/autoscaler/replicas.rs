@@ -1,7 +1,7 @@
-//! From the values of one metric to the number of replicas that would meet its target.
+//! Computes the number of replicas that would meet a metric's target.
 //!
-//! Amounts are thousandths in floats: they are whole numbers in practice, and no value of an
-//! adapter can overflow them.
+//! Amounts are thousandths, stored as floats. They are whole numbers in practice, and no value from
+//! an adapter can overflow them.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -21,14 +21,15 @@ use crate::Context;
 use crate::autoscaling::scale::Scale;
 use crate::object::value_of;
 
-/// A ratio this close to 1 changes nothing, unless the behavior has a tolerance of its own.
+/// A usage ratio this close to 1 causes no scaling, unless the behavior sets its own tolerance.
 const TOLERANCE: f64 = 0.1;
-/// For so long after its start, a pod's CPU counts only if the pod was ready during the whole
+/// For this long after a pod starts, its CPU usage counts only if it was ready for the whole
 /// measurement.
 const CPU_INITIALIZATION: Duration = Duration::from_mins(5);
-/// A pod whose readiness last changed so soon after its start was never ready.
+/// An unready pod whose readiness last changed this soon after its start is assumed never to have
+/// been ready.
 const INITIAL_READINESS: Duration = Duration::from_secs(30);
-/// The most bytes of a metrics server's error that go into a condition.
+/// The maximum number of bytes of a metrics server's error that are copied into a condition.
 const ERROR_BYTES_MAX: usize = 512;
 
 /// The target of an autoscaler with its pods.
@@ -39,8 +40,8 @@ pub(super) struct Target<'a> {
     now: Timestamp,
 }
 
-/// Sums over some pods. A pod's weight is its request for a target utilization, and 1 for a target
-/// value.
+/// Totals for a group of pods. A pod's weight is its request if the target is a utilization, and 1
+/// if it is a value.
 #[derive(Clone, Copy, Default)]
 struct Group {
     pods: u32,
@@ -74,7 +75,7 @@ impl<'a> Target<'a> {
         }
     }
 
-    /// The replicas that a metric asks for, and its `current` for the status.
+    /// Returns the replicas that a metric proposes, and its `current` value for the status.
     pub(super) fn propose(
         &self,
         metric: &Metric<'_>,
@@ -170,8 +171,8 @@ impl<'a> Target<'a> {
         if percent.is_some() {
             current["averageUtilization"] = (level as i32).into();
         }
-        // Pods without a value count against the change: as idle on the way up, and as fully used
-        // on the way down.
+        // Pods without a value dampen the change: they count as idle when scaling up, and as fully
+        // used when scaling down.
         let is_up = level > target;
         if !is_up {
             starting = Group::default();
@@ -179,6 +180,7 @@ impl<'a> Target<'a> {
         }
         let ratio = (used / (measured.weight + missing.weight + starting.weight)).floor() / target;
         let replicas = self.replicas(ratio, (measured.pods + missing.pods + starting.pods).into());
+        // If those assumptions reverse the direction of the change, keep the current size.
         let turns = missing.pods + starting.pods > 0
             && (is_up != (ratio > 1.0) || is_up != (replicas > self.scale.desired));
         Ok((if turns { self.scale.desired } else { replicas }, current))
@@ -194,7 +196,7 @@ impl<'a> Target<'a> {
         }
     }
 
-    /// Whether a sample of CPU shows the pod's start rather than its work.
+    /// Whether a CPU sample reflects the pod's startup rather than its steady load.
     fn is_starting(&self, status: PodStatus<'_>, sample: &Value) -> bool {
         let Some((started, ready)) = status.start_time().zip(status.ready().present()) else {
             return true;

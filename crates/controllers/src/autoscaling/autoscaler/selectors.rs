@@ -1,5 +1,5 @@
-//! The pod selector of each autoscaler's target, as of its last round. Two autoscalers of one pod
-//! would scale by each other's load.
+//! The pod selector of each autoscaler's target, as of its last round. It detects autoscalers that
+//! share a pod, since they would scale on each other's load.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,8 +15,8 @@ type Label = (Arc<str>, String, String);
 #[derive(Debug, Default)]
 pub(super) struct Selectors {
     of: BTreeMap<ObjectKey, LabelSelector>,
-    /// Each autoscaler is under one label that its selector needs, so that a round does not try all
-    /// selectors of a namespace.
+    /// Each autoscaler is indexed by one label that its selector requires, so that a round does not
+    /// have to try every selector in the namespace.
     by_label: BTreeMap<Label, BTreeSet<ObjectKey>>,
     filed_under: BTreeMap<ObjectKey, Label>,
 }
@@ -60,7 +60,7 @@ impl Selectors {
         self.of.insert(autoscaler.clone(), selector.clone());
     }
 
-    /// Another autoscaler that selects one of this one's pods.
+    /// Returns another autoscaler that selects one of this autoscaler's pods.
     pub(super) fn rival(&self, pods: &PodIndex, autoscaler: &ObjectKey) -> Option<&ObjectKey> {
         let namespace = &autoscaler.namespace;
         pods.label_sets(namespace, self.of.get(autoscaler)?)

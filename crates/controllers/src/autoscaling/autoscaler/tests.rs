@@ -27,7 +27,8 @@ impl Case {
         }
     }
 
-    /// Runs a round in which each metric gets its list of items. Returns the size after it.
+    /// Runs a round in which each metric receives its list of items, and returns the resulting
+    /// size.
     fn round(&mut self, answers: &[Value]) -> i64 {
         let key = key_of("hpa/web");
         for _ in 0..2 {

@@ -5,7 +5,7 @@ use super::*;
 use crate::Verb;
 use crate::testing::Harness;
 
-/// Deployments that stop after a minute, each behind a Service of its name.
+/// Creates Deployments that scale to zero after a minute, each behind a Service with the same name.
 fn harness(names: &[&str]) -> Harness {
     let annotation = r#"metadata.annotations={"coracle.dev/scale-to-zero":"1m"}"#;
     let lines: Vec<_> = names
@@ -20,7 +20,7 @@ fn harness(names: &[&str]) -> Harness {
     h
 }
 
-/// Lets the timers end, and answers the leader's only question.
+/// Lets the timers expire, and responds to the leader's single query.
 fn answer(h: &mut Harness, response: &Response) {
     h.world.now = h.world.now.after(Duration::from_secs(1));
     let [work] = h

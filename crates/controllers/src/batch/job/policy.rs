@@ -1,4 +1,4 @@
-//! The end of one pod of a Job: its time, and the rule of `spec.podFailurePolicy` that it matches.
+//! How a Job's pod terminated: when, and which rule of `spec.podFailurePolicy` it matches.
 
 use coracle_api::Fields;
 use coracle_api::typed::{
@@ -19,8 +19,8 @@ pub(super) enum Treatment {
     FailJob(String),
 }
 
-/// The pod's whole status. The narrow view that controllers cache for every pod leaves these
-/// details out.
+/// Decodes the pod's full status. The compact view that controllers cache for every pod omits these
+/// details.
 fn status_of(entry: &PodEntry) -> Value {
     entry
         .object
@@ -28,7 +28,7 @@ fn status_of(entry: &PodEntry) -> Value {
         .take()
 }
 
-/// The restarts of all containers of the pod.
+/// Returns the total restart count of the pod's containers.
 pub(super) fn restarts(entry: &PodEntry) -> i64 {
     PodStatus(&status_of(entry))
         .init_and_main_statuses()
@@ -36,7 +36,8 @@ pub(super) fn restarts(entry: &PodEntry) -> i64 {
         .sum()
 }
 
-/// When the pod was deleted, or else when its last container ended, or else when it was created.
+/// Returns when the pod was deleted, or else when its last container exited, or else when it was
+/// created.
 pub(super) fn ended_at(entry: &PodEntry) -> Timestamp {
     let status = status_of(entry);
     let metadata = entry.object.metadata();
@@ -45,6 +46,7 @@ pub(super) fn ended_at(entry: &PodEntry) -> Timestamp {
         .init_and_main_statuses()
         .filter_map(|container| container.state().terminated().finished_at())
         .max();
+    // `deletionTimestamp` is the end of the grace period, not the time of the request.
     let deleted = metadata.deletion_timestamp.map(|at| at - grace);
     deleted
         .or(exited)
@@ -52,7 +54,7 @@ pub(super) fn ended_at(entry: &PodEntry) -> Timestamp {
         .unwrap_or(Timestamp::EPOCH)
 }
 
-/// The action of the first rule that a failed pod matches.
+/// Returns the action of the first rule that a failed pod matches.
 pub(super) fn treatment(spec: JobSpec<'_>, entry: &PodEntry) -> Treatment {
     let rules = spec.pod_failure_policy().rules();
     if rules.is_empty() {

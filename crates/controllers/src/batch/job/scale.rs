@@ -1,4 +1,4 @@
-//! Creates and deletes the pods of a running Job, and waits after failures.
+//! Creates and deletes the pods of a running Job, and backs off after failures.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -15,10 +15,10 @@ use crate::pod::PodEntry;
 use crate::workload::{Owner, PREFIX_MAX, first_to_go};
 use crate::{Action, Context};
 
-/// The wait after one failure. It doubles with each further one.
+/// The delay after the first failure. It doubles with each further failure.
 const DELAY_FIRST: Duration = Duration::from_secs(10);
 const DELAY_MAX: Duration = Duration::from_mins(10);
-/// The number of failures at which the wait has reached its maximum.
+/// The number of failures at which the delay reaches its maximum.
 const FAILURES_MAX: usize = 7;
 
 fn delay(failures: usize) -> Duration {
@@ -33,10 +33,11 @@ pub(super) struct Backoff {
 }
 
 impl Backoff {
-    /// Notes ended pods, which may repeat from call to call. Returns the earliest time for a new
-    /// pod.
+    /// Records terminated pods, which may be passed more than once. Returns the earliest time at
+    /// which to create a new pod.
     fn note(&mut self, ended: &[&PodEntry], now: Timestamp) -> Option<Timestamp> {
         for entry in ended {
+            // The time comes from another machine's clock, which may be ahead.
             let at = ended_at(entry).min(now);
             if entry.pod.status.phase == "Succeeded" {
                 self.success = self.success.max(Some(at));
@@ -52,7 +53,8 @@ impl Backoff {
     }
 }
 
-/// Brings the number of active pods to the wanted one. Returns the time at which a back-off ends.
+/// Moves the number of active pods toward the desired number. Returns the time at which a backoff
+/// expires.
 pub(super) fn scale(
     context: Context<'_>,
     job: &Owner<'_>,
@@ -71,7 +73,7 @@ pub(super) fn scale(
     let wanted = wanted(spec, tally);
     let surplus = surplus(context, job, tally, wanted);
     if !surplus.is_empty() {
-        // The finalizer goes first, or the deleted pod would count as failed.
+        // Remove the finalizer before deleting a pod, or the pod would count as failed.
         let (tracked, free): (Vec<_>, Vec<_>) = surplus
             .into_iter()
             .partition(|entry| is_tracked(&entry.object));
@@ -79,7 +81,7 @@ pub(super) fn scale(
         actions.extend(set_tracked(context, tracked.iter(), false));
         return None;
     }
-    // The Job was resumed or grew between those two steps.
+    // If the Job was resumed or scaled up between those two steps, restore the finalizer.
     let spared = tally
         .active
         .iter()
@@ -140,14 +142,15 @@ fn wanted(spec: JobSpec<'_>, tally: &Tally<'_>) -> usize {
     match spec.completions() {
         _ if spec.suspend() == Some(true) => 0,
         Some(completions) => parallelism.min(completions - succeeded).max(0) as usize,
-        // In a work queue the first success says that the queue is empty. The other pods finish
-        // their items.
+        // In a work queue, the first success means that the queue is empty. The other pods may
+        // finish their items.
         None if succeeded > 0 => tally.active.len(),
         None => parallelism.max(0) as usize,
     }
 }
 
-/// The active pods to delete: pods without an open index of their own, then the lowest in rank.
+/// Returns the active pods to delete: those without their own unfinished index, then the lowest
+/// ranked.
 fn surplus(
     context: Context<'_>,
     job: &Owner<'_>,
@@ -178,6 +181,8 @@ fn surplus(
         &tally.active,
         tally.active.len(),
     );
+    // Prefer to delete pods that have already lost their finalizer, so that successive reconciles
+    // choose the same ones.
     ranked.sort_by_key(|entry| is_tracked(&entry.object));
     ranked.reverse();
     beyond(&ranked)

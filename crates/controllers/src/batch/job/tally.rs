@@ -1,8 +1,8 @@
-//! Counts each ended pod of a Job exactly once, in three writes.
+//! Counts each terminated pod of a Job exactly once, using three writes.
 //!
-//! First the status lists the pod's uid in `uncountedTerminatedPods`. Then the pod loses its
-//! finalizer. Then the status drops the uid and raises the counter. An Indexed Job records a
-//! success in `completedIndexes` instead, which needs no third write.
+//! First, the pod's uid is added to `uncountedTerminatedPods` in the status. Next, the pod's
+//! finalizer is removed. Finally, the status drops the uid and increments the counter. An Indexed
+//! Job records a success in `completedIndexes` instead, which needs no third write.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,21 +18,24 @@ use crate::object::count;
 use crate::pod::PodEntry;
 use crate::workload::Owner;
 
-/// How many uids each list of `uncountedTerminatedPods` holds: both together stay below 20 KB.
+/// The maximum number of uids in each list of `uncountedTerminatedPods`. Together, the lists stay
+/// below 20 KB.
 const UNCOUNTED_MAX: usize = 250;
 
-/// `status.succeeded` or `status.failed`, with the pods on their way into it.
+/// `status.succeeded` or `status.failed`, with the pods that are in the process of being counted.
 #[derive(Debug, Default)]
 pub(super) struct Counter<'a> {
     counted: i64,
-    /// Listed in the stored status, and still with the finalizer.
+    /// Pods that are listed in the stored status and still have the finalizer.
     listed: BTreeSet<&'a str>,
-    /// Not listed yet.
+    /// Pods that are not listed yet.
     new: Vec<&'a str>,
 }
 
 impl<'a> Counter<'a> {
     fn of(counted: i64, uids: List<'a, &'a str>, tracked: &BTreeSet<&str>) -> Self {
+        // A listed pod that no longer has the finalizer is ready for the third write, which moves
+        // it into the counter.
         let listed: BTreeSet<&str> = uids.clone().filter(|uid| tracked.contains(uid)).collect();
         Self {
             counted: counted + (uids.len() - listed.len()) as i64,
@@ -61,8 +64,8 @@ impl<'a> Counter<'a> {
     }
 }
 
-/// The last failed pod of an index that runs again. It keeps its finalizer until its replacement
-/// carries these numbers.
+/// The last failed pod of an index that will be retried. It keeps its finalizer until its
+/// replacement carries these counts.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Retry<'a> {
     pub(super) pod: &'a PodEntry,
@@ -79,15 +82,15 @@ pub(super) struct Tally<'a> {
     pub(super) failed: Counter<'a>,
     pub(super) completed_indexes: Indexes,
     pub(super) failed_indexes: Indexes,
-    /// By index, with `backoffLimitPerIndex`.
+    /// The pending retries by index. Used only with `backoffLimitPerIndex`.
     pub(super) retries: BTreeMap<i64, Retry<'a>>,
-    /// The pods that have ended and that the stored status does not know yet.
+    /// The terminated pods that the stored status does not include yet.
     pub(super) ended: Vec<&'a PodEntry>,
-    /// The pods whose finalizer can go.
+    /// The pods whose finalizer can be removed.
     pub(super) counted: Vec<&'a PodEntry>,
     /// The message of a `FailJob` rule that a pod matches.
     pub(super) fatal: Option<String>,
-    /// Whether every pod has ended and is counted.
+    /// Whether every pod has terminated and been counted.
     pub(super) is_all_counted: bool,
 }
 
@@ -95,12 +98,12 @@ pub(super) fn is_indexed(spec: JobSpec<'_>) -> bool {
     spec.completion_mode() == Some("Indexed")
 }
 
-/// Whether a terminating pod keeps its place until it has ended.
+/// Whether a terminating pod is replaced only once it has fully terminated.
 pub(super) fn waits_for_termination(spec: JobSpec<'_>) -> bool {
     spec.pod_replacement_policy() == Some("Failed")
 }
 
-/// The pod's index, where it is one of the Job's.
+/// Returns the pod's completion index, if it is valid for the Job.
 pub(super) fn index_of(spec: JobSpec<'_>, entry: &PodEntry) -> Option<i64> {
     entry
         .pod
@@ -113,7 +116,7 @@ fn uid(entry: &PodEntry) -> &str {
 }
 
 impl<'a> Tally<'a> {
-    /// `verdict` is the one in the stored status.
+    /// Tallies a Job's pods. `verdict` is the one in the stored status.
     pub(super) fn of(job: &Owner<'a>, pods: &'a [PodEntry], verdict: Option<&Verdict>) -> Self {
         let spec = Job(job.value).spec();
         let status = Job(job.value).status();
@@ -171,7 +174,8 @@ impl<'a> Tally<'a> {
             } else if verdict.is_some_and(|verdict| verdict.succeeded)
                 && (entry.is_going() || !has_failed)
             {
-                // The controller ends this pod because the Job has succeeded, which is no failure.
+                // The controller stops this pod because the Job has succeeded, so it does not count
+                // as a failure.
                 tally.counted.push(entry);
             } else if has_failed || verdict.is_some() {
                 tally.ended.push(entry);
@@ -199,6 +203,7 @@ impl<'a> Tally<'a> {
                     tally.fatal.get_or_insert(message);
                     tally.failed.new.push(uid(entry));
                 }
+                // The pod keeps its finalizer for now, because it holds the index's failure count.
                 _ if is_kept => {}
                 Treatment::Ignore => tally.counted.push(entry),
                 Treatment::Count | Treatment::FailIndex => tally.failed.new.push(uid(entry)),
@@ -207,12 +212,12 @@ impl<'a> Tally<'a> {
         tally
     }
 
-    /// Whether the index has succeeded or failed for good.
+    /// Whether the index has succeeded or permanently failed.
     pub(super) fn is_decided(&self, index: i64) -> bool {
         self.completed_indexes.contains(index) || self.failed_indexes.contains(index)
     }
 
-    /// Finds the indexes that have failed for good, and the ones that run again.
+    /// Determines which indexes have permanently failed, and which will be retried.
     fn judge_indexes(
         &mut self,
         spec: JobSpec<'_>,
@@ -240,6 +245,7 @@ impl<'a> Tally<'a> {
                 *last = retry;
             }
         }
+        // An index needs no retry if it already has a replacement pod or has permanently failed.
         for index in self
             .active
             .iter()
@@ -251,8 +257,8 @@ impl<'a> Tally<'a> {
         self.failed_indexes = self.failed_indexes.with(failed);
     }
 
-    /// The failures that count against `backoffLimit`, with the pods that wait for their
-    /// replacement.
+    /// Returns the failures that count against `backoffLimit`, including pods that are waiting for
+    /// their replacement.
     pub(super) fn failures(&self) -> i64 {
         let counts = |retry: &&Retry<'_>| {
             retry.failures > retry.pod.pod.annotated_number(FAILURES).unwrap_or(0)

@@ -23,7 +23,7 @@ fn change(h: &mut Harness, line: &str) {
     pass(h, 1);
 }
 
-/// The pods that have not ended, as `pod/NAME`.
+/// Returns the pods that have not terminated, as `pod/NAME`.
 fn running(h: &Harness) -> Vec<String> {
     let pods = h
         .world
@@ -34,7 +34,7 @@ fn running(h: &Harness) -> Vec<String> {
         .collect()
 }
 
-/// Ends the first running pod whose name begins so, and lets a second pass.
+/// Terminates the first running pod with this name prefix, and advances the clock by a second.
 #[track_caller]
 fn exit(h: &mut Harness, start: &str, code: i64) {
     let pod = running(h)

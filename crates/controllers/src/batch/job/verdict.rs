@@ -36,8 +36,8 @@ impl Verdict {
             })
     }
 
-    /// The verdict that the pods and the time call for. A reason to fail wins over a reason to
-    /// succeed.
+    /// Returns the verdict that follows from the pods and the current time, if any. Failure takes
+    /// precedence over success.
     pub(super) fn reach(job: Job<'_>, tally: &Tally<'_>, now: Timestamp) -> Option<Self> {
         let spec = job.spec();
         let limit = spec.backoff_limit().unwrap_or(6);
@@ -91,8 +91,8 @@ impl Verdict {
     }
 }
 
-/// The reason of a failed Job's Event. A client may have written the condition with a reason of its
-/// own.
+/// Returns the reason for a failed Job's Event. A client may have written the condition with its
+/// own reason.
 pub(super) fn event_reason(reason: &str) -> &'static str {
     let known = [
         "PodFailurePolicy",
@@ -107,7 +107,7 @@ pub(super) fn event_reason(reason: &str) -> &'static str {
         .unwrap_or("Failed")
 }
 
-/// When `activeDeadlineSeconds` runs out. A suspended Job has no deadline.
+/// Returns when `activeDeadlineSeconds` expires. A suspended Job has no deadline.
 pub(super) fn deadline(job: Job<'_>) -> Option<Timestamp> {
     let limit = job
         .spec()

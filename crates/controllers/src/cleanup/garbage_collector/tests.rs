@@ -113,7 +113,7 @@ fn an_owner_in_another_namespace_is_none() {
     assert!(world.names(&PODS).is_empty());
 }
 
-/// Pods that each own the next, the last one the first; with the uids that the world gives them.
+/// Creates a cycle of pods in which each owns the next, using the uids that the test world assigns.
 fn circle(size: usize) -> Harness {
     let names: Vec<String> = (1..=size).map(|n| format!("pod/p{n}")).collect();
     let mut h = Harness::new(
@@ -173,7 +173,7 @@ fn a_waiting_owner_wakes_no_dependent_that_already_terminates() {
 
 const WIDGET: &str = r#"{"apiVersion":"example.com/v1","kind":"Widget","name":"a","uid":"w"}"#;
 
-/// The fixture of an established definition of widgets, in one version.
+/// Returns the fixture for an established `widgets` CRD with one version.
 fn widgets(version: &str) -> String {
     let spec = json!({"scope": "Namespaced", "versions": [{"name": version, "served": true, "storage": true}]});
     let status = json!({"acceptedNames": {"kind": "Widget"}, "conditions": [{"type": "Established", "status": "True"}]});

@@ -1,7 +1,7 @@
-//! The full slices of a Service that were right at the last look. They stay right until they, their
-//! pods, a node's zone or the Service change.
+//! A cache of a Service's full slices that were correct at the last reconcile. They stay correct
+//! until the slice, one of its pods, a node's zone or the Service changes.
 //!
-//! A plan leaves them and their pods out, so it builds endpoints only for the slices that may
+//! A plan skips these slices and their pods, so it builds endpoints only for the slices that may
 //! change.
 
 use std::collections::BTreeMap;
@@ -17,7 +17,7 @@ use crate::cursor::Cursor;
 use crate::object::value_of;
 use crate::pod::PodEntry;
 
-/// One state of a pod.
+/// One version of a pod: its revision and name.
 type Version = (Revision, Arc<str>);
 
 /// The unchanged slices of one Service.
@@ -29,7 +29,8 @@ pub(super) struct UnchangedSlices {
 }
 
 impl UnchangedSlices {
-    /// Forgets the slices that a change affects, and takes the pods of the others out of `pods`.
+    /// Forgets the slices affected by a change, and removes the pods of the remaining slices from
+    /// `pods`.
     pub(super) fn subtract(&mut self, view: &View, service: &Object, pods: &mut Vec<PodEntry>) {
         let moved = |change: &Change| {
             change.old.as_deref().and_then(zone) != change.new.as_deref().and_then(zone)

@@ -8,7 +8,7 @@ const NODES_OF_TWO: &str = r#"
     node/f  Ready=True status.addresses=[{"type":"InternalIP","address":"192.0.2.4"}] metadata.annotations={"kwok.x-k8s.io/node":"fake"}
 "#;
 
-/// The addresses that a service is given in a world.
+/// Returns the addresses that a Service is assigned in a test world.
 #[track_caller]
 fn ingress(world: &mut World, service: &str) -> Vec<String> {
     run(&mut ServiceLoadBalancerController, service, world);

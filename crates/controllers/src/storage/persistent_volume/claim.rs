@@ -1,4 +1,4 @@
-//! The next step of a claim: towards a volume, a larger size, or its end.
+//! Reconciles a claim: binds it to a volume, expands it, or completes its deletion.
 
 use std::sync::Arc;
 
@@ -21,6 +21,7 @@ pub(super) fn reconcile(
     claim: PersistentVolumeClaim<'_>,
 ) -> Vec<Action> {
     let key = object.key();
+    // Only scheduled pods protect a claim, and a force-deleted pod no longer does.
     let mounts = |pod: &Arc<Object>| {
         uses(pod, key)
             && !pod.attribute("spec.nodeName").is_empty()
@@ -47,6 +48,7 @@ fn find_volume(view: &View, object: &Object, claim: PersistentVolumeClaim<'_>) -
             && volume.capacity() >= claim.requested()
             && volume.spec().volume_mode() == claim.spec().volume_mode()
     };
+    // A volume reserved for this claim wins, even if the class waits for a consumer.
     if let Some(reserved) = volumes(&storage::claim_attribute(object.key())).find(suits) {
         return bind(object, claim, &reserved);
     }
@@ -67,6 +69,7 @@ fn find_volume(view: &View, object: &Object, claim: PersistentVolumeClaim<'_>) -
         storage::class_name(claim.json()),
         storage::default_class(view.list(&STORAGE_CLASSES, None)),
     ) {
+        // The claim may predate the default class, which is then assigned retroactively.
         (None, Some(default)) => {
             patch(object, None, json!({"spec": {"storageClassName": default}}))
         }
@@ -140,10 +143,10 @@ fn follow_named(
     }
 }
 
-/// Why a claim may not take the free volume that it names. A bound claim gets its volume back, also
-/// after its request has grown.
+/// Returns the reason why a claim may not take the free volume that it names. A bound claim always
+/// gets its volume back, even if its request has grown.
 ///
-/// Only the status proves a binding, because the claim's author cannot write it.
+/// Only the status proves that it was bound, because the claim's author cannot write the status.
 fn obstacle(
     claim: PersistentVolumeClaim<'_>,
     volume: PersistentVolume<'_>,
@@ -153,7 +156,7 @@ fn obstacle(
         .filter(|_| claim.status().phase() != "Bound")
 }
 
-/// One write of a binding. Each write wakes the claim for the next.
+/// Returns the next write of a binding. Each write triggers the reconcile that makes the next one.
 fn bind(
     object: &Object,
     claim: PersistentVolumeClaim<'_>,
@@ -186,6 +189,7 @@ fn bind(
         });
         return Vec::from_iter(patch_status(object, claim.json(), status));
     }
+    // The binding is complete. The rest handles expansion.
     let size = &claim.spec().resources().requests().json()["storage"];
     match (volume.local_node(), claim.requested() > volume.capacity()) {
         (Some(_), true) => {

@@ -1,5 +1,5 @@
-//! A new volume for a claim that no existing volume serves, or the Event that says why the claim
-//! waits.
+//! Provisions a volume for a claim that no existing volume satisfies, or emits an Event that
+//! explains why the claim is waiting.
 
 use coracle_api::resources::{NODES, PERSISTENT_VOLUMES};
 use coracle_api::storage::{
@@ -40,6 +40,7 @@ pub(super) fn provide(
         ));
     }
     let selected = annotations.get(SELECTED_NODE);
+    // The selected node no longer exists. Clear the annotation so that another can be chosen.
     if selected.is_some_and(|node| view.object(&ObjectKey::new(NODES, "", node)).is_none()) {
         return annotate(json!({SELECTED_NODE: null}));
     }
@@ -91,8 +92,8 @@ fn unsupported(claim: PersistentVolumeClaim<'_>, class: StorageClass<'_>) -> Opt
         .find_map(|(is_asked, field)| is_asked.then_some(field))
 }
 
-/// The node for a class that binds at once: untainted if possible, and then with the fewest
-/// volumes.
+/// Picks the node for a class with immediate binding, preferring the fewest taints and then the
+/// fewest volumes.
 fn emptiest_node<'a>(view: &'a View, class: StorageClass<'_>) -> Option<&'a str> {
     let allowed = view
         .list(&NODES, None)
@@ -117,6 +118,7 @@ fn local_volume(
     class: StorageClass<'_>,
     node: &str,
 ) -> Vec<Action> {
+    // The name derives from the claim's uid, so a repeated attempt cannot create a second volume.
     let name = format!("pvc-{}", claim.metadata().uid());
     let mut volume = json!({
         "kind": "PersistentVolume", "apiVersion": "v1",

@@ -1,4 +1,4 @@
-//! The next step of a volume: its phase, its reclaim policy, and its finalizers.
+//! Reconciles a volume: its phase, its reclaim policy and its finalizers.
 
 use coracle_api::resources::{NODES, PODS};
 use coracle_api::storage::{self, BOUND_BY_CONTROLLER, FOLDER, VOLUME_PROTECTION};
@@ -26,8 +26,8 @@ pub(super) fn reconcile(view: &View, object: &Object, volume: PersistentVolume<'
                     |one| vec![one],
                 );
             }
-            // The claim got another volume. A volume that was made for it is reclaimed, and any
-            // other becomes free again.
+            // The claim is bound to another volume. Reclaim this one if it was provisioned for the
+            // claim, and otherwise free it.
             Some(_) if annotations.get(PROVISIONED_BY).is_some() => {}
             Some(_) => {
                 let reference = if annotations.get(BOUND_BY_CONTROLLER).is_some() {
@@ -46,6 +46,7 @@ pub(super) fn reconcile(view: &View, object: &Object, volume: PersistentVolume<'
     let has_node = volume
         .local_node()
         .is_some_and(|node| view.object(&ObjectKey::new(NODES, "", node)).is_some());
+    // Without its node, nothing else would ever remove this finalizer.
     if is_held_by(object, FOLDER) && !has_node {
         return vec![set_finalizer(object, FOLDER, false)];
     }
@@ -56,7 +57,8 @@ pub(super) fn reconcile(view: &View, object: &Object, volume: PersistentVolume<'
     }
 }
 
-/// The rest of the status stays as a client wrote it while the phase stays.
+/// Moves the volume to a phase. If it is already in that phase, the status is left as a client
+/// wrote it.
 fn enter(
     object: &Object,
     volume: PersistentVolume<'_>,
@@ -94,7 +96,8 @@ fn reclaim(object: &Object, volume: PersistentVolume<'_>) -> Vec<Action> {
             "no provisioner made this volume: delete it and its data by hand",
         ),
         "Delete" if volume.local_node().is_some() && !object.is_terminating() => {
-            // At the revision that was read: a change of the policy to Retain must win.
+            // Delete at the revision that was read, so that a concurrent change of the policy to
+            // `Retain` wins.
             let key = object.key().clone();
             let revision = Some(object.revision());
             vec![Action::Delete {
@@ -109,8 +112,8 @@ fn reclaim(object: &Object, volume: PersistentVolume<'_>) -> Vec<Action> {
     }
 }
 
-/// Tells the pods on an absent node why they cannot move. The scheduler tells the pods that have no
-/// node.
+/// Emits an Event on each pod of an unready node that explains why the pod cannot move. The
+/// scheduler does this for unscheduled pods.
 fn report_absence(view: &View, volume: PersistentVolume<'_>, claim: &ObjectKey) -> Vec<Action> {
     let is_away = |node: &&str| {
         view.typed::<Value>(&ObjectKey::new(NODES, "", node))

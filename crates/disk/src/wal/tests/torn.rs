@@ -1,5 +1,4 @@
-//! A record that the power cut short at any byte and any sector, a truncated file, and a log that
-//! finds no room.
+//! Tests for a record torn at any byte of any sector, a truncated file, and a full disk.
 
 use std::cell::RefCell;
 use std::path::Path;
@@ -29,7 +28,8 @@ fn batch(index: u64, bytes: usize) -> WalBatch {
     }
 }
 
-/// Names a snapshot at the second entry, and leaves the log behind up to this one.
+/// Returns a batch that references a snapshot at the second entry and compacts the log up to
+/// `index`.
 fn shorter(index: u64) -> WalBatch {
     let mark = SnapshotMark { index: 2, term: 1 };
     let pointer = SnapshotPointer {
@@ -43,8 +43,8 @@ fn shorter(index: u64) -> WalBatch {
     }
 }
 
-/// A log with one record that was acknowledged and another that was not, without and with the
-/// other.
+/// A log with one acknowledged record, captured before and after writing a second, unacknowledged
+/// one.
 struct Case {
     disk: Forgetful,
     directory: DataDirectory,
@@ -79,7 +79,7 @@ impl Case {
         first..(0..self.before.len()).rfind(differs).unwrap() + 1
     }
 
-    /// How many entries such a log has.
+    /// Returns the number of entries read from a log file with these bytes.
     fn entries(&self, log: &[u8]) -> usize {
         self.disk.put(&self.directory.log_path(), log);
         contents(&mut lock(&self.directory).unwrap(), &self.directory)
@@ -90,7 +90,7 @@ impl Case {
             .len()
     }
 
-    /// How many entries a member finds that starts.
+    /// Returns the number of entries that a member finds at startup.
     fn found(&self) -> usize {
         open(&self.directory, Some(ID))
             .unwrap()
@@ -104,11 +104,11 @@ impl Case {
 
 #[test]
 fn a_record_that_ends_at_any_byte_is_passed_over() {
-    // Records of one sector, of a last sector with next to nothing, and of several.
+    // Cover records of one sector, with an almost empty last sector, and of several sectors.
     for bytes in [0, 350, 370, 380, 390, 400, 1_500] {
         let case = Case::of(bytes);
         let record = case.record();
-        // There are as many zeros behind it as make a sector.
+        // Keep one sector of zeros after the record.
         let before = &case.before[..record.end + SECTOR];
         let after = &case.after[..record.end + SECTOR];
         for end in record.clone() {
@@ -145,7 +145,7 @@ fn a_record_of_which_any_sectors_are_missing_is_passed_over() {
             if whole { 2 } else { 1 },
             "sectors {there:b} are there"
         );
-        // The next record takes its place.
+        // The next record overwrites the torn one.
         let mut log = open(&case.directory, Some(ID)).unwrap().log;
         log.commit(case.directory.sealer(), &[batch(2, 10), batch(3, 10)])
             .unwrap();
@@ -182,7 +182,7 @@ fn a_log_that_cannot_be_shortened_for_want_of_room_goes_on() {
     for first in [3, 6] {
         let mut log = open(&case.directory, Some(ID)).unwrap().log;
         case.directory.write(&snapshot_file(2), b"state").unwrap();
-        // The second time it was made shorter just before.
+        // In the second round, the log was compacted just before.
         if first == 6 {
             log.commit(sealer, &[shorter(1)]).unwrap();
         }

@@ -1,27 +1,27 @@
 //! The rules of Kubernetes' default ClusterRoles, and their subjects.
 //!
-//! The user-facing roles include kinds that Coracle does not serve, so they allow the same on any
-//! cluster.
+//! The user-facing roles include kinds that Coracle does not serve, so that they grant the same
+//! permissions on any cluster.
 
 /// A default ClusterRole.
 #[derive(Debug)]
 pub(super) struct Role {
     pub(super) name: &'static str,
-    /// The roles that aggregate it.
+    /// The roles that aggregate this one.
     pub(super) aggregated_to: &'static [&'static str],
-    /// The name by which its own rules are put together, when they are.
+    /// For an aggregated role, the suffix of the `aggregate-to-` label that it selects.
     pub(super) aggregates: Option<&'static str>,
     pub(super) rules: &'static [Rule],
 }
 
-/// One of its rules; words are parted by spaces.
+/// A policy rule. Each string is a space-separated list.
 #[derive(Debug)]
 pub(super) enum Rule {
-    /// Verbs on the resources of groups. The core group is the empty word.
+    /// Verbs, API groups and resources. The core group is the empty string.
     On(&'static str, &'static str, &'static str),
-    /// The same for the object of one name.
+    /// Like `On`, restricted to the object with the given name.
     Named(&'static str, &'static str, &'static str, &'static str),
-    /// Verbs on paths.
+    /// Verbs and non-resource URLs.
     At(&'static str, &'static str),
 }
 
@@ -32,6 +32,7 @@ const READ: &str = "get list watch";
 const WRITE: &str = "create delete deletecollection patch update";
 const READ_WRITE: &str = "create delete deletecollection get list patch update watch";
 const CERTIFICATES: &str = "certificates.k8s.io";
+// The leading space adds the core group, whose name is empty.
 const RECORD_EVENTS: Rule = On("create patch update", " events.k8s.io", "events");
 const REVIEW_TOKENS: Rule = On("create", "authentication.k8s.io", "tokenreviews");
 const REVIEW_ACCESS: Rule = On("create", "authorization.k8s.io", "subjectaccessreviews");
@@ -45,7 +46,7 @@ const fn role(name: &'static str, rules: &'static [Rule]) -> Role {
     }
 }
 
-/// The ClusterRoles, but for `system:node`, which the node authorizer knows.
+/// The ClusterRoles except `system:node`, whose rules come from the node authorizer.
 pub(super) const ROLES: &[Role] = &[
     role("cluster-admin", &[On("*", "*", "*"), At("*", "*")]),
     role(
@@ -417,9 +418,9 @@ const VIEW: &[Rule] = &[
     ),
 ];
 
-/// The ClusterRoleBindings, each of the role of its own name, and the groups that they bind to it.
+/// The ClusterRoleBindings and their groups. Each binds the role of the same name.
 ///
-/// Nodes are bound to none: the node authorizer decides their permissions.
+/// Nodes have no binding, because the node authorizer decides their permissions.
 pub(super) const BINDINGS: &[(&str, &[&str])] = &[
     ("cluster-admin", &["system:masters"]),
     ("system:monitoring", &["system:monitoring"]),

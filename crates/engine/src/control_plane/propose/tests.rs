@@ -1,4 +1,5 @@
-//! A sole member and its disk: transactions that wait while it hangs, and the time of snapshots.
+//! Tests a single member and its disk: transactions that wait while the disk hangs, and snapshot
+//! timing.
 
 use coracle_api::resources::CONFIG_MAPS;
 use coracle_api::{Attributes, ObjectKey, Response, canonical_json};
@@ -45,14 +46,14 @@ impl Alone {
         alone
     }
 
-    /// Lets time pass until the plane is to be woken.
+    /// Advances time to the control plane's next wakeup.
     fn wake(&mut self) {
         let due = self.plane.next_wakeup().expect("something is due");
         self.now = self.now.after(due.saturating_since(self.now.mono));
         self.step(Input::Tick);
     }
 
-    /// Writes an object of a mebibyte.
+    /// Writes a 1 MiB object.
     fn write(&mut self, number: u64) {
         let name = number.to_string();
         let body = json!({"metadata": {"name": name}, "data": {"a": "b".repeat(1 << 20)}});
@@ -88,7 +89,7 @@ impl Alone {
         }
     }
 
-    /// The number of proposals refused as busy.
+    /// The number of proposals rejected as busy.
     fn refused(&self) -> usize {
         self.outcomes
             .values()

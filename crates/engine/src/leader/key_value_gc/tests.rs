@@ -1,4 +1,4 @@
-//! Rows that go with their namespace.
+//! Tests that rows are deleted with their namespace.
 
 use std::sync::Arc;
 
@@ -26,7 +26,7 @@ fn put(keys: impl IntoIterator<Item = ObjectKey>, metadata: &Value) -> Transacti
     }
 }
 
-/// A control plane that is alone, on a disk that takes no time.
+/// A single-member control plane with an instant disk.
 struct Alone {
     plane: ControlPlane,
     now: Now,

@@ -12,10 +12,10 @@ use super::{ImageStep, LocalImage, Occasion, compare_image, listed_image, write_
 use crate::member_controller::Context;
 use crate::update::{Attempt, Backoff, Decision, Policy, ReadBarrier, Submission, Update};
 
-/// The comparisons for one image while other nodes write its entry.
+/// The maximum number of attempts for one image while other nodes write its entry.
 const ATTEMPTS: u32 = 32;
 
-/// Brings the list and a node's store in line for one image, and returns the node's image.
+/// Reconciles the list with a node's store for one image, and returns the node's image.
 #[derive(Debug)]
 pub struct ReconcileImage {
     name: String,
@@ -26,7 +26,7 @@ pub struct ReconcileImage {
     answer: Option<StoreAnswer>,
 }
 
-/// The IO of [`ReconcileImage`], always about its image.
+/// The I/O that [`ReconcileImage`] needs for its image.
 #[derive(Debug)]
 pub enum StoreCall {
     /// Look the image up in the node's store, and answer with [`StoreAnswer::Found`].
@@ -64,7 +64,7 @@ impl ReconcileImage {
         }
     }
 
-    /// The same on a worker, which reports its copy instead of writing the entry.
+    /// Configures the update for a worker, which reports its copy instead of writing the entry.
     #[must_use]
     pub fn on_worker(self) -> Self {
         Self {
@@ -100,6 +100,7 @@ impl<M> Update<M> for ReconcileImage {
         let local = match self.answer.take() {
             None => return Ok(Decision::Call(StoreCall::Find)),
             Some(StoreAnswer::Found(local)) => local,
+            // The store or the entry has just changed, so compare again with a current view.
             Some(StoreAnswer::Removed | StoreAnswer::Reported { .. }) => {
                 return Ok(Decision::CatchUp);
             }
@@ -113,7 +114,8 @@ impl<M> Update<M> for ReconcileImage {
         let step = compare_image(context, image, local.as_ref(), self.occasion);
         Ok(match step {
             ImageStep::Nothing => Decision::Done(local),
-            // A member that has just started sees an old list.
+            // A member that has just started may see a stale list, so catch up before changing
+            // anything.
             _ if !attempt.is_current => Decision::CatchUp,
             ImageStep::Remove => match local {
                 Some(local) => Decision::Call(StoreCall::Remove(local.version)),

@@ -1,8 +1,8 @@
-//! The work of a node on one image: it compares its store with the cluster's list, and fetches a
-//! copy from another node.
+//! A node's work on one image: comparing its store with the cluster's list, and fetching a copy
+//! from another node.
 //!
-//! Each [`ImageTask`] asks the driver for one piece of IO, and holds the step that takes the
-//! result. The driver holds a lock for the image's name until the task is done.
+//! Each [`ImageTask`] asks the driver for one I/O operation, and holds the continuation for its
+//! result. The driver holds a lock on the image's name until the task is done.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -39,7 +39,7 @@ fn reasons(failures: &[String]) -> String {
     }
 }
 
-/// Where a node gets the contents of an image.
+/// A source of an image's contents.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ImageSource {
     /// The archive that `snapshot restore` left in the node's data directory.
@@ -60,7 +60,7 @@ impl fmt::Display for ImageSource {
 /// The next IO of a task.
 #[derive(Debug)]
 pub enum ImageTask {
-    /// The task is over.
+    /// The task has finished.
     Done(Result<(), ImageError>),
     /// Look for the image that the node would run under the name.
     Find(Resume<Option<LocalImage>>),
@@ -77,7 +77,7 @@ pub enum ImageTask {
     Install(Resume<()>),
 }
 
-/// The step that takes the answer to a piece of IO.
+/// The continuation that takes the result of an I/O operation.
 pub struct Resume<A>(Box<Then<A>>);
 
 type Then<A> = dyn FnOnce(&View, Result<A, String>) -> ImageTask + Send;
@@ -93,7 +93,7 @@ impl<A> Resume<A> {
         Self(Box::new(then))
     }
 
-    /// A step for which a failure of the IO ends the task.
+    /// Creates a continuation that fails the task if the I/O fails.
     fn on_success(then: impl FnOnce(&View, A) -> ImageTask + Send + 'static) -> Self {
         Self::new(|view, answer| match answer {
             Ok(answer) => then(view, answer),
@@ -113,7 +113,6 @@ impl<A> fmt::Debug for Resume<A> {
 pub struct NodeImage {
     /// The image's canonical name.
     pub name: String,
-    /// The node's name.
     pub node: String,
 }
 
@@ -123,7 +122,7 @@ impl NodeImage {
         ImageTask::Reconcile(Box::new(update), then)
     }
 
-    /// Does what [`super::ImageCopies`] has asked for: compares, and then fetches the image if the
+    /// Runs a job from [`super::ImageCopies`]. Reconciles the image, and then fetches it if the
     /// node should keep a copy or its copy is damaged.
     pub fn maintain(self, call: &ImageCall) -> ImageTask {
         let should_keep = call.fetch;
@@ -146,7 +145,8 @@ impl NodeImage {
 
     fn lacks(&self, entry: &ClusterImage, local: Option<&LocalImage>) -> bool {
         local.is_none_or(|local| {
-            // Only a pod's need takes a name away from an image that the cluster has never used.
+            // A local container image that the cluster has never used is replaced only when a pod
+            // needs the name.
             let is_foreign =
                 local.version.architecture.is_some() && !entry.copies.contains_key(&self.node);
             local.version.checksum != entry.version.checksum && !is_foreign
@@ -183,7 +183,7 @@ impl NodeImage {
     }
 }
 
-/// Tries one source after the other.
+/// Tries each source in turn.
 struct Fetch {
     image: NodeImage,
     /// The node's image before the fetch.
@@ -209,7 +209,8 @@ impl Fetch {
     }
 
     fn install(self) -> ImageTask {
-        // The lock for the name does not keep a user of Docker Engine from building an image.
+        // Check again, because the lock does not stop a Docker Engine user from building an image
+        // in the meantime.
         ImageTask::Find(Resume::on_success(move |_, found| {
             if found != self.local {
                 return ImageTask::Done(Err(ImageError::ChangedLocally));

@@ -2,7 +2,7 @@ use coracle_raft::Role;
 
 use super::*;
 
-/// A leader, member 1, its group, and the list of members; ids are numbers.
+/// Member 1 as the leader, with its group and the member list. IDs are plain numbers.
 struct Setting {
     autopilot: Autopilot,
     options: AutopilotOptions,

@@ -1,5 +1,5 @@
-//! Validation of the parts of a policy that hold CEL. Each expression must compile and have the
-//! type that its place needs.
+//! Validation of the CEL expressions in a policy. Each expression must compile and have the result
+//! type that its field requires.
 
 use std::collections::BTreeSet;
 
@@ -12,12 +12,12 @@ use crate::policy::env_of;
 use crate::validation::field::{Causes, FieldPath};
 use crate::validation::name::qualified_name;
 
-/// Kubernetes' bounds on the audit annotations of a policy, and on the bytes of each
+/// Kubernetes' limits on the number of audit annotations in a policy and on the size of each
 /// `valueExpression`.
 const ANNOTATIONS_MAX: usize = 20;
 const VALUE_EXPRESSION_BYTES_MAX: usize = 5 << 10;
-/// The check of a list ends after this many causes, because a cause may be a hundred times as long
-/// as its expression.
+/// Checking a list stops after this many causes, because a cause can be a hundred times as long as
+/// its expression.
 const CAUSES_MAX: usize = 100;
 
 fn each(
@@ -34,7 +34,7 @@ fn each(
     }
 }
 
-/// Checks the expression in a field of `parent`. `types` names the types that its result may have.
+/// Checks the expression in a field of `parent`. `types` lists the allowed result types.
 fn check_expression(
     env: &Env,
     parent: &Value,
@@ -64,10 +64,11 @@ fn check_expression(
     causes.invalid(&path, source, why);
 }
 
-/// Checks the match conditions and the variables, and returns the environment of the other
+/// Checks the match conditions and variables, and returns the CEL environment for the remaining
 /// expressions.
 fn check_common(spec: &Value, path: &FieldPath, causes: &mut Causes) -> Env {
     let mut env = env_of(spec);
+    // Match conditions cannot use variables, so check them before any are declared.
     Conditions::check(
         &env,
         &spec["matchConditions"],
@@ -100,7 +101,8 @@ fn check_common(spec: &Value, path: &FieldPath, causes: &mut Causes) -> Env {
     env
 }
 
-/// Checks a whole ValidatingAdmissionPolicy, because its name is a part of each annotation's key.
+/// Checks a ValidatingAdmissionPolicy. It takes the whole object, because the policy's name is part
+/// of each audit annotation's key.
 pub(super) fn check_validating(policy: &Value, _: &FieldPath, causes: &mut Causes) {
     let spec = &policy["spec"];
     let path = &FieldPath::new("spec");
@@ -114,6 +116,7 @@ pub(super) fn check_validating(policy: &Value, _: &FieldPath, causes: &mut Cause
             );
         }
     }
+    // As in Kubernetes, a `messageExpression` has no access to `authorizer`.
     let of_messages = env.clone().without_authorizer();
     each(
         spec,

@@ -1,4 +1,4 @@
-//! Which users may name the parameters of a policy.
+//! Authorization of a policy's references to parameter objects.
 
 use coracle_api::json::text;
 use coracle_api::{GroupResource, ObjectKey, Status};
@@ -9,8 +9,8 @@ use crate::policy::{group_and_version, resource_of};
 use crate::strategy::StrategyContext;
 use crate::validation::field::{Causes, FieldPath};
 
-/// Refuses a policy or a binding whose writer may not read its parameters, because a message could
-/// show them to the writer. `policies` is the resource in which a binding finds its policy.
+/// Rejects a policy or binding whose author may not read its parameters, because a validation
+/// message could reveal them. `policies` is the resource in which to look up a binding's policy.
 pub(super) fn authorize(
     context: &StrategyContext<'_>,
     policies: &GroupResource,
@@ -24,6 +24,7 @@ pub(super) fn authorize(
     else {
         return Ok(());
     };
+    // An update that keeps the reference exposes nothing new, so it needs no permission.
     if [field, "policyName"]
         .iter()
         .all(|field| spec[field] == old["spec"][field])
@@ -43,6 +44,7 @@ pub(super) fn authorize(
     } else {
         "list"
     };
+    // If the kind is unknown, it could turn out to be anything, so require access to all resources.
     let asked = ResourceAttributes {
         verb,
         group: if kind.is_null() {

@@ -1,8 +1,8 @@
-//! `status.typeChecking`: a policy's expressions, compiled against the schemas of the kinds that
-//! its rules name.
+//! `status.typeChecking`: compiles a policy's expressions against the schemas of the kinds that its
+//! rules match.
 //!
-//! The result only informs the policy's author. At run time `object` and `params` have no static
-//! type.
+//! The result is only advice for the policy's author. At run time, `object` and `params` have no
+//! static type.
 
 use coracle_api::json::{items, text};
 use coracle_api::schema::Schema;
@@ -14,10 +14,10 @@ use crate::policy::{compose, env_of, resource_of};
 
 /// Kubernetes checks at most this many kinds.
 const KINDS_MAX: usize = 10;
-/// The bytes of all warnings at most, so that the policy with its status can still be stored.
+/// The maximum total size of the warnings, so that the policy can still be stored with its status.
 const WARNINGS_BYTES_MAX: usize = 64 << 10;
 
-/// The value of `status.typeChecking` for a policy's `spec`. A rule with a wildcard names no kind.
+/// Computes `status.typeChecking` for a policy's `spec`. Wildcard rules are not type-checked.
 pub(super) fn check(registry: &Registry, spec: &Value) -> Value {
     let is_named = |resource: &&Resource| {
         let of = &resource.gvk.group_version;
@@ -101,6 +101,7 @@ fn type_of(registry: &Registry, resource: &Resource) -> Type {
         .iter()
         .find(|one| one["name"] == *resource.gvk.group_version.version);
     let schema = version.map(|version| &version["schema"]["openAPIV3Schema"]);
+    // If the schema preserves unknown fields, any field may exist, so fall back to `dyn`.
     let closed = schema.filter(|schema| schema["x-kubernetes-preserve-unknown-fields"] != true);
     match (
         closed.and_then(|schema| Type::of_schema(schema, true)),

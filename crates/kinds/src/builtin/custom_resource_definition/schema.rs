@@ -26,17 +26,18 @@ const REASONS: [&str; 4] = [
     "FieldValueInvalid",
     "FieldValueRequired",
 ];
-/// The longest name of a property, in bytes. The path in each error repeats the names above it.
+/// The maximum length of a property name, in bytes. The path in each error repeats the names of all
+/// enclosing properties.
 const NAME_BYTES_MAX: usize = 1024;
 
-/// The schema of an item of `spec.versions`; null where it has none.
+/// Returns the schema of an entry in `spec.versions`, or null if it has none.
 pub(super) fn of(version: &Value) -> &Value {
     &version["schema"]["openAPIV3Schema"]
 }
 
 type Visit<'f, 's> = dyn FnMut(&'s Value, &LazyPath<'_>) + 'f;
 
-/// Visits the schemas of the values inside a value.
+/// Visits the schemas of a value's properties and items.
 pub(super) fn each_child<'s>(schema: &'s Value, at: &LazyPath<'_>, visit: &mut Visit<'_, 's>) {
     for keyword in ["additionalProperties", "items"]
         .into_iter()
@@ -52,7 +53,7 @@ pub(super) fn each_child<'s>(schema: &'s Value, at: &LazyPath<'_>, visit: &mut V
     }
 }
 
-/// Visits the schemas that restrict the same value.
+/// Visits the branches of `allOf`, `anyOf`, `oneOf` and `not`, which all constrain the same value.
 pub(super) fn each_branch<'s>(schema: &'s Value, at: &LazyPath<'_>, visit: &mut Visit<'_, 's>) {
     for keyword in ["allOf", "anyOf", "oneOf"] {
         for (index, branch) in items(schema, keyword).iter().enumerate() {
@@ -83,7 +84,7 @@ pub(super) fn has_defaults(spec: &Value) -> bool {
     found
 }
 
-/// The formats in all versions that the server does not check.
+/// Returns the formats, across all versions, that the server does not validate.
 pub(super) fn unknown_formats(spec: &Value) -> BTreeSet<&str> {
     let mut found = BTreeSet::new();
     for version in items(spec, "versions") {
@@ -99,14 +100,15 @@ pub(super) fn unknown_formats(spec: &Value) -> BTreeSet<&str> {
     found
 }
 
-/// Collects a bounded number of errors about the places of one schema.
+/// Collects a limited number of errors in one schema.
 pub(super) struct Report<'a> {
     root: &'a FieldPath,
     causes: &'a mut Causes,
 }
 
 impl Report<'_> {
-    /// `error` gets the path of the place and the path of the schema's root.
+    /// Adds an error unless the limit is reached. `error` receives the path of `at` and the path of
+    /// the schema's root.
     pub(super) fn add(
         &mut self,
         at: &LazyPath<'_>,
@@ -123,7 +125,7 @@ impl Report<'_> {
         });
     }
 
-    /// `Invalid value` for a keyword that is present, `Required value` for an absent one.
+    /// Reports `Invalid value` if the keyword is present, and `Required value` if it is absent.
     pub(super) fn wrong(&mut self, schema: &Value, at: &LazyPath<'_>, keyword: &str, why: &str) {
         self.add(
             &LazyPath::Field(at, keyword),
@@ -146,7 +148,8 @@ impl Report<'_> {
     }
 }
 
-/// The server validates `/status` alone, so the root may not relate the status to other fields.
+/// Checks the schema's root when the status subresource is enabled. The server validates `/status`
+/// on its own, so the root may not relate the status to other fields.
 pub(super) fn check_root_with_status(schema: &Value, root: &FieldPath, causes: &mut Causes) {
     const WHERE: &str = "at the root of the schema if the status subresource is enabled";
     if let Some(kind) = schema["type"].as_str().filter(|kind| *kind != "object") {
@@ -204,7 +207,8 @@ pub(super) fn check(schema: &Value, root: &FieldPath, causes: &mut Causes) {
             }
         });
     }
-    // Rules and defaults have a meaning only in a valid schema.
+    // CEL rules and defaults are only meaningful in a valid schema. If the error limit was already
+    // reached, errors went unrecorded and the schema may be invalid.
     if !computes || report.causes.len() > before || before >= CAUSES_MAX {
         return;
     }
@@ -380,6 +384,7 @@ fn check_list_keys(schema: &Value, at: &LazyPath<'_>, report: &mut Report<'_>) {
                 "must be a scalar type if parent array's x-kubernetes-list-type is map",
             );
         }
+        // Every item needs a value for each key, or it could not be identified in a merge.
         if property.get("default").is_none() && !items(item, "required").contains(key) {
             let why = format!(
                 "this property is in {LIST_KEYS}, so it must have a default or be a required property"
@@ -443,6 +448,7 @@ fn check_defaults(
             report.wrong(schema, at, "default", "must not have unknown fields");
         }
         let mut errors = validate::value(node, default, None, &LazyPath::Root);
+        // CEL rules assume that the value has the schema's types, so run them only if it does.
         if errors.is_empty() {
             errors = rule::evaluate(node, default, None, budget);
         }

@@ -10,7 +10,8 @@ use serde_json::{Value, json};
 use super::schema::{EMBEDDED, INT_OR_STRING, PRESERVE, Report, each_branch, each_child};
 use crate::custom::node::LazyPath;
 
-/// The keywords that a branch may not have, each with the word for its absence.
+/// The keywords that a branch may not have, each with the word that completes the error message
+/// `must be ... to be structural`.
 const NOT_IN_BRANCHES: [(&str, &str); 13] = [
     ("additionalProperties", "undefined"),
     ("default", "undefined"),
@@ -82,8 +83,7 @@ pub(super) fn check(schema: &Value, at: &LazyPath<'_>, report: &mut Report<'_>) 
             "must be false if x-kubernetes-int-or-string is true",
         );
     }
-    // Kubernetes checks this only for the branches of the root, and published definitions rely on
-    // that.
+    // Kubernetes checks this only for the root's branches, and published CRDs rely on that.
     if is_root {
         each_branch(schema, at, &mut |branch, place| {
             check_declared(branch, place, schema, at, report);
@@ -91,7 +91,7 @@ pub(super) fn check(schema: &Value, at: &LazyPath<'_>, report: &mut Report<'_>) 
     }
 }
 
-/// The server defines `apiVersion`, `kind` and `metadata` of a resource.
+/// Checks the schemas of `apiVersion`, `kind` and `metadata`, whose types the server defines.
 fn check_resource(schema: &Value, at: &LazyPath<'_>, report: &mut Report<'_>) {
     let properties = LazyPath::Field(at, "properties");
     for (name, wanted) in [
@@ -128,7 +128,7 @@ fn check_resource(schema: &Value, at: &LazyPath<'_>, report: &mut Report<'_>) {
 }
 
 fn check_restrictions(schema: &Value, at: &LazyPath<'_>, report: &mut Report<'_>) {
-    // This one form of `anyOf` may name types.
+    // The int-or-string pattern is the only `anyOf` whose branches may specify a type.
     let is_int_or_string = schema
         .get("anyOf")
         .is_some_and(|branches| *branches == json!([{"type": "integer"}, {"type": "string"}]));

@@ -9,9 +9,9 @@ use super::{bounded, check_label, schema};
 use crate::custom::rule::resolve;
 use crate::validation::field::{Causes, FieldPath};
 
-/// Kubernetes' limit of selectable fields for one version.
+/// Kubernetes' limit on the number of selectable fields per version.
 const SELECTABLE_MAX: usize = 8;
-/// Kubernetes' limit of a `deprecationWarning`, in bytes.
+/// Kubernetes' limit on the length of a `deprecationWarning`, in bytes.
 const WARNING_MAX: usize = 256;
 const COLUMN_TYPES: [&str; 5] = ["boolean", "date", "integer", "number", "string"];
 const COLUMN_FORMATS: [&str; 8] = [
@@ -26,7 +26,7 @@ const COLUMN_FORMATS: [&str; 8] = [
 ];
 const NOT_A_PATH: &str = "must be a simple json path starting with .";
 
-/// `old` is the `spec` before an update, or null.
+/// Checks all versions. `old` is the `spec` before an update, or null on creation.
 pub(super) fn check_all(spec: &Value, old: &Value, causes: &mut Causes) {
     let top = FieldPath::new("spec");
     let versions = bounded(spec, "versions", &top, causes);
@@ -45,8 +45,8 @@ pub(super) fn check_all(spec: &Value, old: &Value, causes: &mut Causes) {
             "must be false in order to use defaults in the schema",
         );
     }
-    // Kubernetes moves a part that all versions share up into `spec`, and its errors name that
-    // place.
+    // Kubernetes hoists a field that is the same in all versions into `spec`, and reports its
+    // errors there, only once.
     let is_shared = |field: &str| {
         versions
             .windows(2)
@@ -75,6 +75,7 @@ pub(super) fn check_all(spec: &Value, old: &Value, causes: &mut Causes) {
             if has_status(version) || (one_schema && versions.iter().any(has_status)) {
                 schema::check_root_with_status(schema::of(version), &at, causes);
             }
+            // A schema that is already stored has been validated before.
             if !items(old, "versions")
                 .iter()
                 .any(|known| known["schema"] == version["schema"])
@@ -107,7 +108,8 @@ pub(super) fn check_all(spec: &Value, old: &Value, causes: &mut Causes) {
             check_selectable(version, parent, causes);
         }
     }
-    // Kubernetes prints the versions with their whole schemas here.
+    // Kubernetes prints the versions with their full schemas in these errors. This is a shorter
+    // form.
     let brief = |version: &Value| json!({"name": version["name"], "storage": version["storage"]});
     let shown = || {
         spec["versions"]
@@ -135,6 +137,8 @@ pub(super) fn check_all(spec: &Value, old: &Value, causes: &mut Causes) {
             "must have exactly one version marked as storage version",
         );
     }
+    // Kubernetes' internal type repeats the first version's name as `spec.version`, and validates
+    // it again.
     if let Some(first) = versions
         .first()
         .filter(|first| !text(first, "name").is_empty())

@@ -102,7 +102,7 @@ pub(in crate::builtin) fn template() -> Rules {
 #[derive(Debug)]
 struct ClaimStrategy {
     kind: &'static str,
-    /// The JSON pointer of the claimed devices.
+    /// The JSON pointer to the `devices` field.
     devices: &'static str,
 }
 
@@ -135,6 +135,7 @@ impl Strategy for ClaimStrategy {
         else {
             return Ok(());
         };
+        // Admin access reaches devices that other claims are using, so the namespace must opt in.
         let namespace = context.view.object(&ObjectKey::new(
             NAMESPACES,
             "",
@@ -264,8 +265,8 @@ fn check_constraint(constraint: &Value, path: &FieldPath, causes: &mut Causes) {
     }
 }
 
-/// The items of a list within its bound. Another check reports a longer list, and the checks across
-/// lists stay cheap.
+/// Returns at most `ITEMS_MAX` items of a list, which keeps checks across lists cheap. Another
+/// check reports a list that is too long.
 fn bounded<'a>(value: &'a Value, list: &str) -> impl Iterator<Item = &'a Value> {
     items(value, list).iter().take(ITEMS_MAX)
 }
@@ -309,6 +310,7 @@ fn check_status(claim: &Value, old: &Value, path: &FieldPath, causes: &mut Cause
             "may not be specified when `allocated` is not set",
         );
     }
+    // An allocation may be set or cleared, but not changed in place.
     if !allocation.is_null() && !before.is_null() {
         causes.immutable_as(
             &path.child("allocation"),

@@ -16,14 +16,14 @@ use crate::validation::go_value::shown;
 use crate::validation::name::{dns_label, dns_subdomain, label_value, qualified_name};
 use crate::validation::placement::check_node_selector;
 
-/// The fields that say which nodes reach the devices. A device has the first three.
+/// The fields that select the nodes with access to the devices. A device has only the first three.
 const NODE_FIELDS: [&str; 4] = [
     "nodeName",
     "nodeSelector",
     "allNodes",
     "perDeviceNodeSelection",
 ];
-/// The most bytes of an attribute's value.
+/// The maximum length of an attribute's value, in bytes.
 const VALUE_MAX: usize = 64;
 
 pub(in crate::builtin) fn rules() -> Rules {

@@ -1,4 +1,4 @@
-//! The checks of a Job's spec, and of its changes.
+//! Validation of a Job's spec and of updates to it.
 
 use std::collections::BTreeMap;
 
@@ -20,18 +20,19 @@ use crate::validation::label::{LABEL_SELECTOR, check_selector};
 use crate::validation::name::{dns_label, domain_prefixed_path, qualified_name};
 use crate::validation::pod_spec::check_template;
 
-/// The most pods at once, and the most failed indexes, of an Indexed Job: its lists of indexes must
-/// fit into the object.
+/// The maximum `parallelism` and `maxFailedIndexes` of an Indexed Job, whose lists of indexes must
+/// fit in the object.
 const INDEXED_MAX: i64 = 100_000;
-/// The same for a Job with a limit for each index and more than `INDEXED_MAX` completions.
+/// Replaces `INDEXED_MAX` for a Job with a per-index backoff limit and more than `INDEXED_MAX`
+/// completions.
 const LARGE_INDEXED_MAX: i64 = 10_000;
-/// The most rules of a failure or a success policy.
+/// The maximum number of rules in a failure or success policy.
 const RULES_MAX: usize = 20;
 const NEEDS_INDEXES: &str = "requires indexed completion mode";
 
 pub(super) fn fields() -> Vec<FieldRule> {
     let update = vec![
-        // Kubernetes reports each error of the spec twice in an update.
+        // On an update, Kubernetes reports each error in the spec twice.
         field("spec", [Fields(spec()), Change(check_completions)]),
         field("spec.selector", [ImmutableAs(LABEL_SELECTOR)]),
         field("", [Change(check_template_change)]),
@@ -63,8 +64,8 @@ fn spec() -> Vec<FieldRule> {
     rules
 }
 
-/// The checks of a spec without its selector. A CronJob's template passes them without the defaults
-/// of a Job.
+/// Returns the checks of a spec, except for its selector. They also apply to a CronJob's template,
+/// which lacks a Job's defaults.
 pub(crate) fn template_fields() -> Vec<FieldRule> {
     let counts = [
         "parallelism",
@@ -157,6 +158,7 @@ fn check_generated(job: &Value, path: &FieldPath, causes: &mut Causes) {
 fn check_host_name(job: &Value, path: &FieldPath, causes: &mut Causes) {
     let name = text(&job["metadata"], "name");
     let completions = number(&job["spec"], "completions");
+    // The pods of an Indexed Job have the hostname `<name>-<index>`, so check the longest one.
     let longest = format!("{name}-{}", completions - 1);
     if job["spec"]["completionMode"] == "Indexed"
         && completions > 0
@@ -348,7 +350,7 @@ fn check_pods(spec: &Value, path: &FieldPath, causes: &mut Causes) {
     check_template(&spec["template"], &path.child("template"), causes);
     let at = path.child("template.spec.restartPolicy");
     match text(&spec["template"]["spec"], "restartPolicy") {
-        // `Always` is the default, so the client has most likely given none.
+        // `Always` is the default, so the client most likely omitted the field.
         "" | "Always" => causes.required(&at, r#"valid values: "OnFailure", "Never""#),
         "OnFailure" if has_policy => {
             causes.invalid(
@@ -375,8 +377,8 @@ fn check_completions(spec: &Value, old: &Value, path: &FieldPath, causes: &mut C
     }
 }
 
-/// The template is immutable. A queue may change metadata, placement and resources while the Job is
-/// suspended and runs no pod.
+/// Checks that the template is unchanged. As an exception, a queueing controller may change
+/// metadata, scheduling fields and resources while the Job is suspended and has no active pods.
 fn check_template_change(job: &Value, old: &Value, path: &FieldPath, causes: &mut Causes) {
     let template = &job["spec"]["template"];
     let before = &old["spec"]["template"];

@@ -1,5 +1,5 @@
-//! The checks of a Job's status. They hold every controller, also one of `spec.managedBy`, to the
-//! order that clients rely on.
+//! Validation of a Job's status. It makes every controller, including an external one named by
+//! `spec.managedBy`, follow the state transitions that clients rely on.
 
 use std::collections::BTreeSet;
 
@@ -191,7 +191,8 @@ fn check_change(job: &Value, old: &Value, path: &FieldPath, causes: &mut Causes)
             );
         }
     }
-    // An Indexed Job that shrinks loses the successes of its highest indexes.
+    // Scaling down an Indexed Job drops the successes of its highest indexes, so `succeeded` may
+    // decrease.
     let rising: &[&str] = if job["spec"]["completionMode"] == "Indexed" {
         &["failed"]
     } else {
@@ -214,6 +215,7 @@ fn check_change(job: &Value, old: &Value, path: &FieldPath, causes: &mut Causes)
             &before["completionTime"],
         );
     }
+    // Resuming a suspended Job resets its start time.
     let may_restart = job["spec"]["suspend"] == true || holds(old, "Suspended");
     if !before["startTime"].is_null() && status["startTime"] != before["startTime"] && !may_restart
     {

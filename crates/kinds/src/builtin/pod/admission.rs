@@ -1,5 +1,4 @@
-//! The admission of a new pod: service account, priority, runtime class, tolerations, region and
-//! zone.
+//! Admission of a new pod: service account, priority, runtime class, tolerations, region and zone.
 //!
 //! Sources: Kubernetes' admission plugins ServiceAccount, Priority, DefaultTolerationSeconds,
 //! RuntimeClass and PodTopologyLabels.
@@ -21,17 +20,18 @@ use crate::validation::field::same;
 
 /// Where containers find the token, the CA certificate and the namespace.
 const TOKEN_PATH: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
-/// How the names of volumes that hold them start.
+/// The name prefix of the volume that is mounted at `TOKEN_PATH`.
 const TOKEN_VOLUME: &str = "kube-api-access-";
-/// The lifetime of a token in seconds: an hour and seven seconds, by which they are told from
-/// others.
+/// The lifetime of a token in seconds. The extra seven seconds distinguish these tokens from others
+/// that last an hour.
 const TOKEN_SECONDS: i64 = 3607;
-/// Pods that a node runs from a file of its own carry this annotation and are left as they are.
+/// The annotation of mirror pods, which represent static pods that a node runs from a local file.
+/// Service account admission leaves them unchanged.
 const MIRROR: &str = "kubernetes.io/config.mirror";
 /// Labels that a pod gets from its node, so that its containers can read them.
 const TOPOLOGY: [&str; 2] = ["topology.kubernetes.io/region", ZONE_LABEL];
 
-/// Admits a new pod, or says why not.
+/// Runs the admission steps for a new pod, modifying it or rejecting it.
 pub(super) fn admit(context: &mut StrategyContext<'_>, pod: &mut Value) -> Result<(), Status> {
     object_mut(pod, "spec");
     super::limit_ranges::default_pod(context.view, pod).map_err(|why| forbidden(pod, why))?;
@@ -45,7 +45,7 @@ pub(super) fn admit(context: &mut StrategyContext<'_>, pod: &mut Value) -> Resul
     admit_runtime_class(context, pod)
 }
 
-/// Gives an object the region and the zone of a node, unless it has other ones.
+/// Copies a node's region and zone labels to an object, unless the object already has them.
 pub fn add_topology(view: &View, node: &str, object: &mut Value) {
     let Some(node) = view.object(&ObjectKey::new(resources::NODES, "", node)) else {
         return;
@@ -71,7 +71,7 @@ fn forbidden(pod: &Value, why: impl Display) -> Status {
     Status::forbidden(&resources::PODS, name, why)
 }
 
-/// The value of an object, in the namespace of the pod where there is one.
+/// Looks up an object. `namespace` is empty for a cluster-scoped resource.
 fn look_up(
     context: &StrategyContext<'_>,
     resource: GroupResource,
@@ -83,7 +83,7 @@ fn look_up(
         .typed(&ObjectKey::new(resource, namespace, name))
 }
 
-/// Whether a new pod needs the ServiceAccount `default`, and its namespace has none.
+/// Returns whether a new pod needs the `default` ServiceAccount and its namespace has none.
 pub fn lacks_default_account(view: &View, pod: &Value) -> bool {
     let namespace = text(&pod["metadata"], "namespace");
     matches!(text(&pod["spec"], "serviceAccountName"), "" | "default")
@@ -120,6 +120,7 @@ fn admit_service_account(context: &mut StrategyContext<'_>, pod: &mut Value) -> 
     };
     let spec = &mut pod["spec"];
     let wants = spec["automountServiceAccountToken"].as_bool();
+    // The pod's setting overrides the ServiceAccount's.
     if wants
         .or(account["automountServiceAccountToken"].as_bool())
         .unwrap_or(true)
@@ -135,7 +136,7 @@ fn admit_service_account(context: &mut StrategyContext<'_>, pod: &mut Value) -> 
     Ok(())
 }
 
-/// Mounts the account's token into every container that has nothing else at its place.
+/// Mounts the ServiceAccount's token into every container that has no other mount at that path.
 fn mount_token(spec: &mut Value, rng: &mut Rng) {
     let existing = items(spec, "volumes")
         .iter()
@@ -161,7 +162,7 @@ fn mount_token(spec: &mut Value, rng: &mut Rng) {
         }
     }
     if mounted && existing.is_none() {
-        // `json!` would copy the source.
+        // Assigned separately, because `json!` would copy the source.
         let mut volume = json!({"name": name});
         volume["projected"] = token_source();
         push(spec, "volumes", volume);
@@ -228,8 +229,8 @@ fn admit_priority(context: &StrategyContext<'_>, pod: &mut Value) -> Result<(), 
     Ok(())
 }
 
-/// A pod tolerates a failing node for a while, unless it says otherwise: when it is created, and
-/// whenever it changes.
+/// Makes a pod tolerate a not-ready or unreachable node for a while, unless it has its own
+/// toleration. This runs on creation and on updates.
 pub(super) fn add_default_tolerations(context: &StrategyContext<'_>, pod: &mut Value) {
     let seconds = context.view.settings().pod_toleration_seconds;
     let spec = &mut pod["spec"];
@@ -249,6 +250,8 @@ pub(super) fn add_default_tolerations(context: &StrategyContext<'_>, pod: &mut V
 
 fn admit_runtime_class(context: &StrategyContext<'_>, pod: &mut Value) -> Result<(), Status> {
     let class = match pod["spec"]["runtimeClassName"].as_str() {
+        // Continue with an empty class, so that an overhead without a RuntimeClass is still
+        // rejected.
         None => Arc::default(),
         Some(name) => match look_up(context, resources::RUNTIME_CLASSES, "", name) {
             Some(class) => class,

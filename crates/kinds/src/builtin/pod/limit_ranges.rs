@@ -10,12 +10,12 @@ use coracle_api::resources::LIMIT_RANGES;
 use coracle_store::View;
 use serde_json::Value;
 
-/// The most default requests, and default limits, of all ranges of a namespace. Every container
-/// gets a copy of them.
+/// The maximum number of default requests, and of default limits, across a namespace's LimitRanges.
+/// Every container gets a copy of them.
 const DEFAULTS_MAX: usize = 64;
 
-/// Gives the containers of a new pod the requests and limits that they lack. The error says why the
-/// pod is forbidden.
+/// Fills in the missing requests and limits of a new pod's containers. The error is the reason for
+/// rejecting the pod.
 pub(super) fn default_pod(view: &View, pod: &mut Value) -> Result<(), String> {
     let stored = view.list(&LIMIT_RANGES, Some(text(&pod["metadata"], "namespace")));
     let ranges: Vec<Arc<Value>> = stored.filter_map(|range| view.decode(range)).collect();

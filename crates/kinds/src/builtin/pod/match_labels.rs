@@ -1,5 +1,5 @@
-//! `matchLabelKeys` and `mismatchLabelKeys`: the pod's own labels, written into the selectors of
-//! its affinity and spread.
+//! `matchLabelKeys` and `mismatchLabelKeys`, which merge a pod's own labels into the selectors of
+//! its affinity terms and topology spread constraints.
 
 use coracle_api::json::{items, items_mut, present_mut, push};
 use serde_json::{Value, json};
@@ -30,7 +30,8 @@ pub(super) fn resolve(pod: &mut Value) {
     }
 }
 
-/// A term without a selector selects nothing, regardless of its keys.
+/// Adds the pod's labels to a term's selector. A term without a selector is skipped, because it
+/// selects nothing regardless of its keys.
 fn extend(term: &mut Value, labels: &Value) {
     if term["labelSelector"].is_null() {
         return;
@@ -38,7 +39,8 @@ fn extend(term: &mut Value, labels: &Value) {
     let mut added = Vec::new();
     for (list, operator) in [("matchLabelKeys", "In"), ("mismatchLabelKeys", "NotIn")] {
         for key in items(term, list).iter().filter_map(Value::as_str) {
-            // Validation refuses a longer value later. Until then each key would copy it.
+            // Validation rejects a longer value later. Skip it here, or it would be copied once per
+            // key.
             if let Some(value) = labels
                 .get(key)
                 .and_then(Value::as_str)

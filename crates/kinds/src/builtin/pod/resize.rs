@@ -1,4 +1,4 @@
-//! `pods/resize`: the changes that it takes.
+//! The `pods/resize` subresource and the changes that it accepts.
 //!
 //! Source: <https://kubernetes.io/docs/tasks/configure-pod-container/resize-container-resources/>.
 
@@ -10,8 +10,8 @@ use super::update;
 use crate::qos;
 use crate::validation::field::{Causes, FieldPath, same};
 
-/// Discards all changes but those of resources and resize policies. Other names or numbers of
-/// containers stay for [`check`] to refuse.
+/// Discards all changes except those to resources and resize policies. Changes to the names or
+/// number of containers are kept, so that [`check`] can reject them.
 pub(super) fn keep_resources_only(object: &mut Value, old: &Value) {
     let asked = object["spec"].take();
     update::restore_all(object, old);
@@ -29,7 +29,7 @@ pub(super) fn keep_resources_only(object: &mut Value, old: &Value) {
     }
 }
 
-/// Checks the step from one spec to the next.
+/// Validates a resize from the old spec to the new one.
 pub(super) fn check(new: &Value, old: &Value, path: &FieldPath, causes: &mut Causes) {
     let class = qos::class_of(old);
     if qos::class_of(new) != class {
@@ -67,7 +67,7 @@ pub(super) fn check(new: &Value, old: &Value, path: &FieldPath, causes: &mut Cau
     }
 }
 
-/// A container or a spec keeps each request and limit that it has.
+/// Checks that a container or pod spec keeps all of its requests and limits.
 fn check_removal(new: &Value, old: &Value, path: &FieldPath, causes: &mut Causes) {
     for list in ["requests", "limits"] {
         if entries(&old["resources"], list).any(|(name, _)| new["resources"][list][name].is_null())
@@ -80,7 +80,7 @@ fn check_removal(new: &Value, old: &Value, path: &FieldPath, causes: &mut Causes
     }
 }
 
-/// Whether a container or a spec changes a resource that cannot be resized.
+/// Returns whether a container or pod spec changes a resource that cannot be resized.
 fn changes_fixed(new: &Value, old: &Value) -> bool {
     let new = &new["resources"];
     let old = &old["resources"];

@@ -103,7 +103,6 @@ pub(super) const FIELDS: Fields = Fields::Only(&[
     ),
 ]);
 
-/// A pod's row.
 pub(super) fn row(pod: &Value, now: Now) -> Row {
     let summary = Summary::of(pod);
     let spec = &pod["spec"];
@@ -147,7 +146,7 @@ fn readiness_gates(pod: &Value) -> String {
     format!("{open}/{}", gates.len())
 }
 
-/// The status of a condition, empty where there is none.
+/// Returns the status of a condition, or an empty string if the pod lacks it.
 fn condition<'a>(pod: &'a Value, kind: &str) -> &'a str {
     let conditions = items(&pod["status"], "conditions");
     conditions
@@ -156,7 +155,7 @@ fn condition<'a>(pod: &'a Value, kind: &str) -> &'a str {
         .map_or("", |found| text(found, "status"))
 }
 
-/// Restarts, and the end of the latest instance that was restarted.
+/// A restart count, and when the most recently restarted container terminated.
 #[derive(Clone, Copy, Debug, Default)]
 struct Restarts {
     count: i64,
@@ -203,6 +202,8 @@ impl Summary {
         }
         let (initializing, sidecar_restarts) = summary.count_init_containers(pod);
         if !initializing || condition(pod, "Initialized") == "True" {
+            // After initialization, only the restarts of sidecars still count, not those of other
+            // init containers.
             summary.restarts = sidecar_restarts;
             summary.count_containers(pod);
         }
@@ -216,8 +217,8 @@ impl Summary {
         summary
     }
 
-    /// Looks at the init containers up to the first that is not done; gives whether there is one,
-    /// and the sidecars' restarts.
+    /// Counts the init containers up to the first unfinished one. Returns whether there is such a
+    /// container, and the sidecars' restarts.
     fn count_init_containers(&mut self, pod: &Value) -> (bool, Restarts) {
         let specs = items(&pod["spec"], "initContainers");
         let mut sidecar_restarts = Restarts::default();
@@ -274,6 +275,7 @@ impl Summary {
                 self.ready += 1;
             }
         }
+        // One completed container must not hide others that are still running or have failed.
         if self.reason == "Completed" {
             if running && Pod(pod).is_ready() {
                 self.reason = "Running".into();
@@ -301,7 +303,7 @@ impl Summary {
     }
 }
 
-/// Why a container ended: its reason, else the signal or exit code.
+/// Describes why a container terminated: its reason, or else its signal or exit code.
 fn ending(terminated: &Value) -> String {
     let reason = text(terminated, "reason");
     if !reason.is_empty() {
@@ -319,7 +321,7 @@ mod tests {
     use crate::builtin::pod::rules;
     use crate::testing::{cells, now};
 
-    /// READY, STATUS and RESTARTS of a pod.
+    /// Returns the READY, STATUS and RESTARTS columns of a pod.
     fn shown(pod: &Value) -> [String; 3] {
         let cells = cells(&rules(), pod);
         [1, 2, 3].map(|index| cells[index].as_str().unwrap().to_owned())

@@ -44,7 +44,7 @@ fn a_new_pod_is_the_recorded_one() {
         volume.strip_prefix("kube-api-access-").map(str::len),
         Some(5)
     );
-    // The name's end is random.
+    // The name has a random suffix.
     pod["spec"]["volumes"][0]["name"] = "kube-api-access-66fhb".into();
     pod["spec"]["containers"][0]["volumeMounts"][0]["name"] = "kube-api-access-66fhb".into();
     let recorded: Value = serde_json::from_str(

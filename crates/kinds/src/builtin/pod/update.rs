@@ -13,7 +13,7 @@ const UPDATABLE: &str = "`spec.containers[*].image`,`spec.initContainers[*].imag
     `spec.tolerations` (only additions to existing tolerations),\
     `spec.terminationGracePeriodSeconds` (allow it to be set to 1 if it was previously negative)";
 
-/// Checks a change of a pod's spec; the new spec itself is right.
+/// Validates a change to a pod's spec. The new spec is validated on its own elsewhere.
 pub(super) fn check_spec(new: &Value, old: &Value, path: &FieldPath, causes: &mut Causes) {
     for list in ["containers", "initContainers"] {
         if !check_containers(
@@ -49,7 +49,7 @@ pub(super) fn check_spec(new: &Value, old: &Value, path: &FieldPath, causes: &mu
     check_rest(new, old, path, causes);
 }
 
-/// Checks `spec.ephemeralContainers`: they may only become more.
+/// Checks that ephemeral containers are only added, never changed or removed.
 pub(super) fn check_ephemeral(new: &Value, old: &Value, path: &FieldPath, causes: &mut Causes) {
     let path = path.child("ephemeralContainers");
     container::check_ephemeral_containers(new, &path, causes);
@@ -74,7 +74,7 @@ pub(super) fn check_ephemeral(new: &Value, old: &Value, path: &FieldPath, causes
     }
 }
 
-/// Gives whether it makes sense to look further.
+/// Checks an update to a list of containers. Returns `false` if validation should stop.
 fn check_containers(new: &[Value], old: &[Value], path: &FieldPath, causes: &mut Causes) -> bool {
     if new.len() != old.len() {
         causes.forbidden(path, "pod updates may not add or remove containers");
@@ -117,7 +117,7 @@ fn check_deadline(new: &Value, old: &Value, path: &FieldPath, causes: &mut Cause
     }
 }
 
-/// Tolerations may be added, and their seconds changed.
+/// Checks that existing tolerations are kept. Only their `tolerationSeconds` may change.
 fn check_tolerations(new: &[Value], old: &[Value], path: &FieldPath, causes: &mut Causes) {
     let bare = |toleration: &Value| {
         let mut bare = toleration.clone();
@@ -135,7 +135,7 @@ fn check_tolerations(new: &[Value], old: &[Value], path: &FieldPath, causes: &mu
     }
 }
 
-/// Resets every mutable field. Any remaining difference is forbidden.
+/// Resets every mutable field in a copy of the spec, and forbids any remaining difference.
 fn check_rest(new: &Value, old: &Value, path: &FieldPath, causes: &mut Causes) {
     let mut kept = new.clone();
     for list in ["containers", "initContainers"] {
@@ -162,7 +162,7 @@ fn check_rest(new: &Value, old: &Value, path: &FieldPath, causes: &mut Causes) {
     }
 }
 
-/// A pod that is not scheduled yet may still be narrowed down.
+/// Allows additions to the `nodeSelector` of a pod that still has scheduling gates.
 fn relax_gated(kept: &mut Value, old: &Value, path: &FieldPath, causes: &mut Causes) {
     let new_labels = &kept["nodeSelector"];
     let old_labels = &old["nodeSelector"];
@@ -178,7 +178,6 @@ fn relax_gated(kept: &mut Value, old: &Value, path: &FieldPath, causes: &mut Cau
     }
 }
 
-/// Checks a new status.
 pub(super) fn check_status(new: &Value, old: &Value, causes: &mut Causes) {
     let status = &new["status"];
     let was = &old["status"];
@@ -214,7 +213,8 @@ pub(super) fn check_status(new: &Value, old: &Value, causes: &mut Causes) {
     check_restarts(new, old, &path.child("containerStatuses"), causes);
 }
 
-/// Whether `check_status` needs the spec of the old pod: a container has ended.
+/// Returns whether `check_status` needs the old pod's spec, which is the case once a container has
+/// terminated.
 pub fn status_check_reads_spec(old: &Value) -> bool {
     items(&old["status"], "containerStatuses").iter().any(ended)
 }
@@ -223,7 +223,7 @@ fn ended(container: &Value) -> bool {
     !container["state"]["terminated"].is_null()
 }
 
-/// A container that is not to be restarted stays ended.
+/// Checks that a terminated container stays terminated if its restart policy forbids a restart.
 fn check_restarts(new: &Value, old: &Value, path: &FieldPath, causes: &mut Causes) {
     if !status_check_reads_spec(old) || pod::may_restart_all(&old["spec"]) {
         return;
@@ -259,14 +259,14 @@ fn check_restarts(new: &Value, old: &Value, path: &FieldPath, causes: &mut Cause
     }
 }
 
-/// Discards a write, so that a subresource can add its own fields.
+/// Discards the client's changes, so that a subresource can apply only its own fields.
 pub(super) fn restore_all(object: &mut Value, old: &Value) {
     restore(object, old, "spec");
     restore(object, old, "status");
     restore_metadata(object, old);
 }
 
-/// Whether two specs mean the same, where an absent field and an empty one do.
+/// Compares two specs, treating an absent field as equal to an empty or `false` one.
 fn equal(a: &Value, b: &Value) -> bool {
     match (a, b) {
         (Value::Object(left), Value::Object(right)) => left
@@ -284,7 +284,7 @@ fn equal(a: &Value, b: &Value) -> bool {
     }
 }
 
-/// The lines that differ, as one hunk of a unified diff with three lines around it.
+/// Formats the differing lines as one hunk of a unified diff, with three lines of context.
 fn difference(old: &Value, new: &Value) -> String {
     const AROUND: usize = 3;
     let pretty = |value: &Value| serde_json::to_string_pretty(value).unwrap_or_default();

@@ -1,6 +1,7 @@
 //! Warnings about valid but probably unintended fields of a pod or template.
 //!
-//! Source of the rules and texts: Kubernetes' `GetWarningsForPod` and `GetWarningsForPodTemplate`.
+//! Source of the rules and messages: Kubernetes' `GetWarningsForPod` and
+//! `GetWarningsForPodTemplate`.
 
 use coracle_api::Quantity;
 use coracle_api::json::{entries, items, text};
@@ -12,7 +13,7 @@ use serde_json::Value;
 
 use crate::validation::name::dns_label;
 
-/// Labels of nodes that have other names by now: since when, and which.
+/// Deprecated node labels, each with the version that deprecated it and its replacement.
 const NODE_LABELS: &[(&str, &str, &str)] = &[
     (BETA_ARCH_LABEL, "v1.14", ARCH_LABEL),
     (BETA_OS_LABEL, "v1.14", OS_LABEL),
@@ -33,7 +34,8 @@ const NODE_LABELS: &[(&str, &str, &str)] = &[
     ),
 ];
 
-/// Annotations that do nothing any more: since when, and the field that took their place.
+/// Obsolete annotations, each with the version in which it stopped working and the field that
+/// replaced it.
 const ANNOTATIONS: &[(&str, &str, &str)] = &[
     (
         "scheduler.alpha.kubernetes.io/critical-pod",
@@ -49,7 +51,7 @@ const ANNOTATIONS: &[(&str, &str, &str)] = &[
     ),
 ];
 
-/// Types of volumes that are gone or going.
+/// Deprecated or removed volume types.
 const VOLUMES: &[(&str, &str)] = &[
     ("cephfs", "deprecated in v1.28, non-functional in v1.31+"),
     ("flocker", "deprecated in v1.22, non-functional in v1.25+"),
@@ -70,7 +72,7 @@ const VOLUMES: &[(&str, &str)] = &[
 
 const NULL_SELECTOR: &str = "a null labelSelector results in matching no pod";
 
-/// About a pod that is created.
+/// Returns the warnings for a new pod.
 pub(crate) fn of_pod(pod: &Value) -> Vec<String> {
     let mut warnings = of_template(pod, "");
     warnings.extend(of_name(pod, "the Pod's hostname"));
@@ -88,7 +90,7 @@ pub(crate) fn has_new_spec(object: &Value, old: Option<&Value>, subresource: &st
         && old.is_none_or(|old| old["metadata"]["generation"] != object["metadata"]["generation"])
 }
 
-/// As [`of_owner`], for a template at another path. The path ends with a dot.
+/// Like [`of_owner`], but for a template at the path `at`, which ends with a dot.
 pub(crate) fn of_owner_at(
     object: &Value,
     old: Option<&Value>,
@@ -111,7 +113,7 @@ pub(crate) fn of_owner_at(
     name.into_iter().chain(template).collect()
 }
 
-/// The warning for a name that becomes part of pod names.
+/// Warns if a name that becomes part of pod names or hostnames is not a DNS label.
 pub(crate) fn of_name(object: &Value, used_in: &str) -> Option<String> {
     let name = text(&object["metadata"], "name");
     let wrong = dns_label(name);
@@ -124,7 +126,8 @@ pub(crate) fn of_name(object: &Value, used_in: &str) -> Option<String> {
     })
 }
 
-/// About a pod, or a template at a path that ends in a dot.
+/// Returns the warnings for a pod or template. `at` is empty for a pod, and otherwise a path that
+/// ends with a dot.
 pub(crate) fn of_template(template: &Value, at: &str) -> Vec<String> {
     let spec = &template["spec"];
     let mut warnings = Vec::new();
@@ -163,7 +166,7 @@ pub(crate) fn of_template(template: &Value, at: &str) -> Vec<String> {
     for list in ["initContainers", "containers"] {
         for (index, container) in items(spec, list).iter().enumerate() {
             let path = format!("{at}spec.{list}[{index}]");
-            // Init containers have ended by then, so their ports do not collide.
+            // Regular init containers exit before the others start, so their ports cannot collide.
             if list == "containers" || Container(container).is_sidecar() {
                 ports.look(container, &path, &mut warnings);
             }
@@ -279,7 +282,7 @@ fn is_fractional(quantity: &Quantity) -> bool {
     quantity.millis().rem_euclid(1000) != 0
 }
 
-/// The ports of a pod so far, each with its path.
+/// The ports seen so far in a pod, each with its field path.
 #[derive(Debug, Default)]
 struct Ports<'a> {
     seen: Vec<(&'a Value, String)>,
@@ -304,7 +307,8 @@ impl<'a> Ports<'a> {
                 if of(before) == of(port) && before["hostIP"] == port["hostIP"] && same.is_none() {
                     same = Some(at);
                 }
-                // The same name twice in one container is an error.
+                // Only compare with earlier containers. A duplicate name within one container is a
+                // validation error.
                 if number < own
                     && !name.is_empty()
                     && text(before, "name") == name

@@ -1,6 +1,7 @@
 //! Allocates, releases and checks the addresses and node ports of Services.
 //!
-//! The store chooses the values at apply. This module only names the pools and the target fields.
+//! The store picks the values when it applies the write. This module only names the pools and the
+//! target fields.
 
 use std::net::Ipv4Addr;
 
@@ -13,17 +14,18 @@ use super::{needs_health_check, needs_node_port};
 use crate::strategy::{Ranges, StrategyContext};
 use crate::validation::field::{Causes, FieldPath};
 
-/// The pool of cluster addresses; a value is an address as a number.
+/// The name of the pool of cluster IPs. Each value is an address as a number.
 pub const ADDRESSES: &str = "service-addresses";
-/// The pool of node ports.
+/// The name of the pool of node ports.
 const NODE_PORTS: &str = "node-ports";
 
-/// The allocations and releases for a change of a Service.
+/// Returns the allocations and releases that a write of a Service needs.
 pub(super) fn deferred_ops(ranges: &Ranges, new: &Value, old: Option<&Value>) -> Vec<DeferredOp> {
     let mut plan = Plan {
         owner: owner_of(new),
         deferred_ops: Vec::new(),
     };
+    // Release first, so that the allocations of the same write can reuse the values.
     plan.release(ADDRESSES, old.and_then(address_of), address_of(new));
     let had = old.map(node_ports_of).unwrap_or_default();
     let has = node_ports_of(new);
@@ -111,7 +113,7 @@ impl Plan {
         }
         let automatic =
             spec["allocateLoadBalancerNodePorts"] != false || text(spec, "type") == "NodePort";
-        // Requested ports go first, so that the pool does not hand them out as free ones.
+        // Allocate the requested ports first, so that the pool does not hand them out as free ones.
         let mut asked: Vec<u64> = node_ports_of(new)
             .into_iter()
             .filter(|port| !had.contains(port))
@@ -155,13 +157,13 @@ impl Plan {
     }
 }
 
-/// The address that a Service has, as a number.
+/// Returns a Service's cluster IP as a number.
 fn address_of(object: &Value) -> Option<u64> {
     let address: Ipv4Addr = text(&object["spec"], "clusterIP").parse().ok()?;
     Some(u32::from(address).into())
 }
 
-/// The node ports that a Service has.
+/// Returns a Service's node ports, including its health check port.
 fn node_ports_of(object: &Value) -> Vec<u64> {
     let spec = &object["spec"];
     if !needs_node_port(spec) {
@@ -177,7 +179,7 @@ fn node_ports_of(object: &Value) -> Vec<u64> {
         .collect()
 }
 
-/// Every address of the service range but its first and last.
+/// Returns the pool of cluster IPs: the Service range without its first and last address.
 fn addresses(ranges: &Ranges) -> Pool {
     let first = u64::from(u32::from(ranges.service_network));
     let size = 1u64 << (32 - ranges.service_prefix.min(30));
@@ -197,10 +199,11 @@ fn node_ports(ranges: &Ranges) -> Pool {
     }
 }
 
-/// Refuses addresses and ports that lie outside their ranges or are another's; those that the
-/// object had already are its own.
+/// Rejects addresses and ports that are out of range or belong to another Service. Values that the
+/// Service already had are not checked.
 ///
-/// Two that ask for the same at the same time both pass here: the deferred operation decides then.
+/// Two concurrent requests for the same value both pass this check. The deferred operation then
+/// decides between them.
 pub(super) fn check(
     context: &StrategyContext<'_>,
     object: &Value,

@@ -1,6 +1,6 @@
-//! Which families of addresses a Service has, in a cluster of IPv4 alone.
+//! The IP families of a Service in an IPv4-only cluster.
 //!
-//! Source of rules and texts: `initIPFamilyFields` of Kubernetes' allocators for Services.
+//! Source of the rules and messages: `initIPFamilyFields` in Kubernetes' Service allocators.
 
 use coracle_api::Status;
 use coracle_api::json::{default, items, object_mut, set, text};
@@ -10,7 +10,7 @@ use super::validation::check_cluster_ips;
 use super::{is_headless, needs_cluster_ip};
 use crate::validation::field::{Causes, FieldPath, same};
 
-/// Fills in the IP families and their policy, or refuses the requested ones.
+/// Fills in the IP families and their policy, or rejects the requested ones.
 pub(super) fn assign(object: &mut Value) -> Result<(), Status> {
     let name = text(&object["metadata"], "name").to_owned();
     let Some(spec) = object_mut(object, "spec").filter(|spec| needs_cluster_ip(spec)) else {
@@ -26,7 +26,7 @@ pub(super) fn assign(object: &mut Value) -> Result<(), Status> {
             "SingleStack"
         },
     );
-    // An inconsistency is reported alone, before all other errors.
+    // The first check that fails is reported on its own, before any other validation.
     for check in [check_cluster_ips, check_policy, check_configured] {
         let mut causes = Causes::new();
         check(spec, &FieldPath::new("spec"), &mut causes);
@@ -66,7 +66,8 @@ fn check_policy(spec: &Value, path: &FieldPath, causes: &mut Causes) {
 }
 
 fn check_configured(spec: &Value, path: &FieldPath, causes: &mut Causes) {
-    // The addresses of a headless Service without a selector are its author's business.
+    // The user manages the endpoints of a headless Service without a selector, so any family is
+    // allowed.
     if is_headless(spec) && same(&spec["selector"], &Value::Null) {
         return;
     }

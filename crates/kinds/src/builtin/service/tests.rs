@@ -9,7 +9,7 @@ fn service(spec: Value) -> Value {
     json!({"metadata": {"name": "s1", "namespace": "default"}, "spec": spec})
 }
 
-/// A Service as it is stored, with its address.
+/// Returns a Service as it is stored, with its cluster IP.
 fn stored() -> Value {
     let mut object =
         service(json!({"clusterIP": "10.43.0.7", "selector": {"a": "b"}, "ports": [{"port": 80}]}));
@@ -37,7 +37,7 @@ fn wrong(mut object: Value) -> Vec<String> {
     texts(rules().validate(&object, None, ""))
 }
 
-/// A short form of the deferred operations: allocations with their targets, and releases.
+/// Summarizes the deferred operations: allocations with their targets, and releases.
 fn plan(object: &Value, old: Option<&Value>) -> Vec<String> {
     let short = |deferred_op: DeferredOp| match deferred_op {
         DeferredOp::Allocate {

@@ -16,7 +16,7 @@ use crate::validation::probe::check_port;
 
 const TYPES: [&str; 4] = ["ClusterIP", "ExternalName", "LoadBalancer", "NodePort"];
 const FAMILY_POLICIES: [&str; 3] = ["PreferDualStack", "RequireDualStack", "SingleStack"];
-/// How long a client can stay with a pod at most, in seconds: a day.
+/// The maximum session affinity timeout in seconds (one day).
 const AFFINITY_MAX: i64 = 86_400;
 
 /// Validates a Service. An update is first checked against the old object.
@@ -181,7 +181,8 @@ fn check_affinity(spec: &Value, path: &FieldPath, causes: &mut Causes) {
     }
 }
 
-/// Whether addresses, families and their policy fit together, regardless of the cluster's families.
+/// Checks that the cluster IPs, IP families and family policy are consistent, regardless of which
+/// families the cluster supports.
 pub(super) fn check_cluster_ips(spec: &Value, path: &FieldPath, causes: &mut Causes) {
     let one = text(spec, "clusterIP");
     let list = items(spec, "clusterIPs");
@@ -212,6 +213,7 @@ pub(super) fn check_cluster_ips(spec: &Value, path: &FieldPath, causes: &mut Cau
     if list.len() > 2 {
         causes.invalid(&at, whole(), "may only hold up to 2 values");
     }
+    // The remaining checks compare families, which needs valid addresses.
     if causes.len() > before || is_headless(spec) {
         return;
     }
@@ -295,12 +297,14 @@ fn check_load_balancer(object: &Value, old: Option<&Value>, path: &FieldPath, ca
     let spec = &object["spec"];
     let is_balanced = text(spec, "type") == "LoadBalancer";
     let ranges = items(spec, "loadBalancerSourceRanges");
+    // The capital letter matches Kubernetes' error.
     let at = path.child("LoadBalancerSourceRanges");
     let annotation = &object["metadata"]["annotations"][RANGES];
     if !ranges.is_empty() {
         if !is_balanced {
             causes.forbidden(&at, ONLY);
         }
+        // Ranges that are already stored are not validated again.
         let stored = old.map_or(&[][..], |old| {
             items(&old["spec"], "loadBalancerSourceRanges")
         });

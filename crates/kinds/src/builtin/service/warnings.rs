@@ -1,6 +1,6 @@
 //! Warnings about valid but probably unintended fields of a Service.
 //!
-//! Source of rules and texts: Kubernetes' `GetWarningsForService`.
+//! Source of the rules and messages: Kubernetes' `GetWarningsForService`.
 
 use coracle_api::json::{items, text};
 use serde_json::Value;
@@ -8,10 +8,10 @@ use serde_json::Value;
 use super::is_headless;
 use crate::validation::ip::{warning_for_ip, warning_for_range};
 
-/// The annotation that has another name by now.
+/// The deprecated name of the `topology-mode` annotation.
 const OLD_HINTS: &str = "service.kubernetes.io/topology-aware-hints";
 
-/// About a Service that is written.
+/// Returns the warnings for a created or updated Service.
 pub(super) fn of(object: &Value) -> Vec<String> {
     let spec = &object["spec"];
     let external = items(spec, "externalIPs");

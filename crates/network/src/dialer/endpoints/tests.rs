@@ -1,4 +1,4 @@
-//! Services, slices and names over the view of a store.
+//! Tests of Services, EndpointSlices and name resolution against a store's view.
 
 use coracle_api::{Attributes, canonical_json};
 use coracle_base::Timestamp;
@@ -63,7 +63,7 @@ fn web() -> Value {
     })
 }
 
-/// A slice of `web` whose endpoints are addresses with the condition that is not as usual.
+/// Builds a slice from pairs of an address and the condition that differs from the default.
 fn slice(service: &str, port: u16, endpoints: &[(&str, &str)]) -> Value {
     let endpoints: Vec<Value> = endpoints
         .iter()
@@ -235,7 +235,7 @@ fn where_nobody_is_ready_those_that_end_and_serve_still_are_tried() {
         ("10.42.0.2", "unready"),
         ("10.42.0.3", "terminating unready"),
     ];
-    // Endpoints that only say that they are terminating serve as long as they are ready for others.
+    // If an endpoint sets only `terminating`, `serving` defaults to its readiness.
     let mut slices = slice("web", 80, &ending);
     slices["endpoints"][0]["conditions"]["serving"] = true.into();
     let view = view(&[web()], &[slices]);

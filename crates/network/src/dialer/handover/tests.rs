@@ -1,4 +1,4 @@
-//! Endpoints that come and go, as ends of streams in memory.
+//! Tests handovers between endpoints, using in-memory streams.
 
 use std::sync::{Arc, Mutex};
 use std::task::Context;
@@ -8,13 +8,13 @@ use coracle_runtime::OpenError;
 use super::*;
 use crate::testing::duplex;
 
-/// The endpoint's end of a connection; it is drained or plainly closed.
+/// The endpoint's side of a connection, which can be drained or simply closed.
 struct Endpoint {
     end: Option<ByteStream>,
     drained: Arc<Mutex<bool>>,
 }
 
-/// The client's end: end of file is `Drained` when the endpoint says so.
+/// The client's side, which turns end of file into `Drained` if the endpoint was drained.
 struct Ours(ByteStream, Arc<Mutex<bool>>);
 
 impl AsyncRead for Ours {

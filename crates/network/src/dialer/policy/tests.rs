@@ -42,8 +42,8 @@ fn end(text: &str) -> End {
     }
 }
 
-/// Each connection is `from > to:port`, with `/udp` for UDP, and a `!` before it where it is
-/// denied.
+/// Each connection is written `from > to:port`, with a `/udp` suffix for UDP and a `!` prefix if it
+/// is denied.
 #[track_caller]
 fn check_all(specs: &[Value], connections: &[&str]) {
     let view = world(specs);

@@ -1,4 +1,4 @@
-//! Packets, good and bad.
+//! Tests with valid and malformed packets.
 
 use std::net::Ipv4Addr;
 
@@ -71,7 +71,7 @@ fn what_is_malformed_or_asks_for_something_else_is_told_so() {
     assert_eq!(refused(&chaos.to_vec().unwrap()), ResponseCode::Refused);
     let mut later = question(Some(1232));
     later.edns.as_mut().unwrap().set_version(1);
-    // The number that BADSIG has, too.
+    // BADVERS and BADSIG share this code, so compare the number.
     assert_eq!(u16::from(refused(&later.to_vec().unwrap())), 16);
 }
 

@@ -1,5 +1,5 @@
-//! Requests through the proxy to a pod that is hyper's server. Each answer says how its request
-//! arrived.
+//! Tests requests through the proxy to a pod that runs a hyper server. Each response describes how
+//! its request arrived.
 
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -26,15 +26,15 @@ use crate::testing::{duplex, plane, view_of};
 #[derive(Clone, Debug, Default)]
 struct Pod {
     connections: Arc<AtomicUsize>,
-    /// Its runtime answers requests without a connection.
+    /// Whether the runtime answers requests directly, without a connection.
     is_guest: bool,
 }
 
 impl Runtime for Pod {
     fn command(&self, _command: RuntimeCommand) {}
 
-    /// `/close` ends a connection that has had a request before, without an answer. `/early`
-    /// answers before it reads the body.
+    /// `/close` closes a reused connection without a response. `/early` responds before it reads
+    /// the body.
     fn open(&self, spec: StreamSpec) -> Connecting {
         assert!(
             matches!(
@@ -126,7 +126,7 @@ impl Pods for Pod {
     }
 }
 
-/// An Ingress before a headless Service, whose port 80 leads to the pod's port 3000.
+/// An Ingress in front of a headless Service that maps port 80 to the pod's port 3000.
 struct Site {
     proxy: Proxy,
     routes: Routes,
@@ -162,7 +162,7 @@ impl Site {
         }
     }
 
-    /// The status and the body, or the place of a redirection.
+    /// Returns the status and the body, or the location of a redirect.
     async fn ask(&self, from: &str, request: http::request::Builder, body: HttpBody) -> String {
         let client = Client {
             address: from.parse().unwrap(),
@@ -180,8 +180,8 @@ impl Site {
             .await
             .into_parts();
         let body = body.collect().await.unwrap().to_bytes();
-        // The clock is paused, so this ends when every task waits. The connection is back in the
-        // pool then.
+        // The clock is paused, so this returns once every task is idle. By then, the connection is
+        // back in the pool.
         tokio::time::sleep(Duration::from_millis(1)).await;
         let said = head
             .headers

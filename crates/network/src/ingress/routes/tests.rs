@@ -1,4 +1,4 @@
-//! Requests and where they go, over the view of a store.
+//! Tests request routing against a store's view.
 
 use coracle_api::ingress::{CLASS_ANNOTATION, CONTROLLER, SHARED_HOSTS};
 use serde_json::{Value, json};

@@ -1,4 +1,4 @@
-//! Which ports are wanted, over the view of a store.
+//! Tests port selection against a store's view.
 
 use coracle_api::{Attributes, canonical_json};
 use coracle_base::Timestamp;

@@ -11,7 +11,7 @@ use regex::bytes::Regex;
 
 use super::unreachable;
 
-/// The most bytes of a page, before and after. A larger page passes unchanged.
+/// The size limit of a page, before and after rewriting. A larger page passes through unchanged.
 const PAGE_BYTES_MAX: usize = 2 << 20;
 /// The attributes whose value is one URL.
 const URL_ATTRIBUTES: [&str; 9] = [
@@ -26,8 +26,8 @@ const URL_ATTRIBUTES: [&str; 9] = [
     "src",
 ];
 
-/// A comment, a script or a start tag; the groups are the attributes. Each part also ends with the
-/// page, which keeps the search linear.
+/// Matches a comment, a script or a start tag, and captures the attributes. Each alternative also
+/// matches at the end of the page, which keeps the search linear.
 static TAG: LazyLock<Regex> = LazyLock::new(|| {
     let attributes = r#"((?:[^>"']|"[^"]*"?|'[^']*'?)*)"#;
     let pattern = format!(

@@ -143,7 +143,7 @@ async fn serve(stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static, sch
         .await;
 }
 
-/// The pod `web` and a Service before it, both with an HTTP and an HTTPS port.
+/// The pod `web` and a Service in front of it, both with an HTTP and an HTTPS port.
 fn shop() -> Arc<DataPlane> {
     let view = view_of(&[
         json!({"kind": "Pod", "metadata": {"name": "web", "namespace": "shop", "uid": "web"}, "spec": {"nodeName": "here",
@@ -386,7 +386,7 @@ fn redirections_within_the_target_stay_behind_the_proxy() {
             "{to}"
         );
     }
-    // A target that knows of the proxy has said it itself.
+    // A target that is aware of the proxy has already added the prefix.
     assert_eq!(
         relocated(&format!("{POD}/login"), POD, &hosts),
         Some(format!("{POD}/login"))
@@ -464,7 +464,7 @@ async fn links_of_a_page_stay_behind_the_proxy() {
             .unwrap();
         text(ask(target("pods", None, false), request).await).await
     };
-    // Each `@` marks a link that moves.
+    // Each `@` marks a link that is rewritten.
     let page = r#"<a title="> href='/a'" HREF="@/b">href="/c"</a><img src=@/d><a href='e'><a href="//far.example/">
         <!-- <a href="/f"> --><script src='@/g'>write('<a href="/h">')</script><form action="@/"#;
     let plain = page.replace('@', "");

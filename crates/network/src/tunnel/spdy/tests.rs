@@ -1,4 +1,4 @@
-//! Frames as a client sends them, whole, cut and broken.
+//! Tests with whole, split and malformed client frames.
 
 use proptest::prelude::*;
 

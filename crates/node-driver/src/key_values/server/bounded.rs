@@ -1,5 +1,5 @@
-//! Bounds the answers of a key-value server. A pod chooses its server, and the node holds each
-//! answer in its own memory.
+//! Limits the size of responses from a key-value server. A pod chooses its server, but the node
+//! holds each response in its own memory.
 
 use std::io;
 use std::pin::Pin;
@@ -8,27 +8,27 @@ use std::task::{Context, Poll, ready};
 use coracle_key_value::ANSWER_BYTES_MAX;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// The values of an answer. A parsed value takes more memory than its bytes, and `SCAN` may exceed
-/// its count.
+/// The maximum number of values in a response. A parsed value takes more memory than its bytes, and
+/// `SCAN` may return more than its count.
 const VALUES_MAX: usize = 16_384;
-/// The bytes of a line outside the values: a length, a number or an error.
+/// The maximum size of a protocol line, such as a length, a number or an error.
 const LINE_BYTES_MAX: usize = 4096;
 
-/// A stream that fails at an answer beyond the bounds.
+/// A stream that fails when a response exceeds the limits.
 pub(super) struct Bounded<S> {
     stream: S,
     count: Count,
 }
 
-/// Follows the framing of RESP2.
+/// Tracks the RESP2 framing of a stream.
 #[derive(Default)]
 struct Count {
     bytes: usize,
     values: usize,
-    /// The values that the answer's arrays have announced, and that have not begun.
+    /// The number of values that the response's arrays have announced but not yet started.
     missing: usize,
     line: Vec<u8>,
-    /// The remaining bytes of a string, with its line end.
+    /// The remaining bytes of a bulk string, including its line ending.
     in_string: usize,
 }
 
@@ -77,6 +77,7 @@ impl Count {
             self.bytes = self.bytes.saturating_add(string);
             self.values += 1;
             self.missing = self.missing.saturating_sub(1).saturating_add(items);
+            // Check the announced sizes, so that an oversized response fails before it is buffered.
             if self.bytes > ANSWER_BYTES_MAX {
                 return Err(format!(
                     "the values are more than {ANSWER_BYTES_MAX} bytes together"
@@ -85,6 +86,7 @@ impl Count {
             if self.values.saturating_add(self.missing) > VALUES_MAX {
                 return Err(format!("the answer has more than {VALUES_MAX} values"));
             }
+            // The response is complete, and the limits apply to each response separately.
             if self.missing == 0 {
                 self.bytes = 0;
                 self.values = 0;

@@ -1,5 +1,5 @@
-//! The contents of a file in an archive: its ranges of data, the headers of a sparse file, and the
-//! checksum over them.
+//! The contents of a file in an archive: its data ranges, the headers of a sparse file, and their
+//! checksum.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -9,23 +9,22 @@ use std::ops::Range;
 use ring::digest::{Context, SHA256};
 use tar::{EntryType, GnuExtSparseHeader, GnuSparseHeader, Header};
 
-/// The unit of ranges and of the checksum. A range begins at a multiple of it, and so does its end
-/// unless the file ends there.
+/// The granularity of ranges and of the checksum. A range starts and ends at a multiple of this,
+/// except at the end of the file.
 const BLOCK_BYTES: usize = 4 << 10;
 /// How much of a file is read at once: a whole number of blocks.
 const CHUNK_BYTES: u64 = 256 << 10;
-/// The most separate ranges of data in one file. Both the sender and the receiver hold their list
-/// in memory.
+/// The maximum number of data ranges in one file. Both the sender and the receiver hold the list in
+/// memory.
 const RANGES_MAX: usize = 1_000_000;
 
 /// The digest of a volume's paths, contents and links. Neither form depends on where a file system
 /// keeps holes.
 pub(super) struct Checksum {
-    /// Covers every byte. It is the checksum of an archive without sparse files, as all versions
-    /// compute it.
+    /// Covers every byte. All versions use this checksum for an archive without sparse files.
     dense: Option<Context>,
-    /// Leaves out blocks of zeros, so that holes cost no time. It is the checksum of an archive
-    /// with sparse files.
+    /// Skips blocks of zeros, so that holes cost no time. This is the checksum for an archive with
+    /// sparse files.
     sparse: Option<Context>,
 }
 
@@ -61,7 +60,7 @@ impl Checksum {
         }
     }
 
-    /// Adds data of a file. `offset` is the start of a block.
+    /// Adds file data. `offset` must be the start of a block.
     fn add_data(&mut self, offset: u64, data: &[u8]) {
         static ZEROS: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
         if let Some(dense) = &mut self.dense {
@@ -91,7 +90,7 @@ impl Checksum {
 /// The bytes that follow a file's header in an archive.
 pub(super) struct Contents<'a> {
     file: File,
-    /// The ranges that are not read yet.
+    /// The ranges that have not been read yet.
     ranges: VecDeque<Range<u64>>,
     /// The bytes that the reader gets next.
     buffer: Cursor<Vec<u8>>,
@@ -99,19 +98,20 @@ pub(super) struct Contents<'a> {
 }
 
 impl<'a> Contents<'a> {
-    /// The first `length` bytes of a file, without its holes. Gives `header` the size and, for a
-    /// sparse file, the type and the ranges.
+    /// Prepares to read the first `length` bytes of a file, skipping its holes. Sets the size in
+    /// `header`, and for a sparse file also the type and the ranges.
     ///
     /// # Errors
     ///
-    /// When the file has more than [`RANGES_MAX`] ranges, or the disk fails.
+    /// Fails if the file has more than [`RANGES_MAX`] ranges, or if a disk error occurs.
     pub(super) fn new(
         file: File,
         length: u64,
         header: &mut Header,
         checksum: &'a mut Checksum,
     ) -> io::Result<Self> {
-        // The dense checksum needs the zeros, also where this file system has made holes of them.
+        // The dense checksum needs the zeros, even where this file system has turned them into
+        // holes.
         let ranges = if checksum.sparse.is_some() {
             data_ranges(&file, length)?
         } else {
@@ -144,7 +144,7 @@ impl<'a> Contents<'a> {
         chunk.reserve(length as usize);
         self.file.seek(SeekFrom::Start(range.start))?;
         (&self.file).take(length).read_to_end(chunk)?;
-        // The header has promised a length, also for a file that shrinks now.
+        // The header has already stated the length, so pad with zeros if the file has shrunk.
         chunk.resize(length as usize, 0);
         self.checksum.add_data(range.start, chunk);
         if range.start + length < range.end {
@@ -163,13 +163,13 @@ impl Read for Contents<'_> {
     }
 }
 
-/// Makes a header that of a sparse file in GNU tar's format. Returns the extension headers with the
-/// ranges that do not fit in it.
+/// Turns a header into that of a GNU tar sparse file. Returns the extension headers for the ranges
+/// that do not fit.
 ///
-/// The tar library writes this format only for a file that it reads by itself, and then the
-/// checksum would miss the bytes.
+/// The tar library only writes this format for files that it reads itself, and then the checksum
+/// would not see the bytes.
 fn describe_sparse(header: &mut Header, ranges: &[Range<u64>], length: u64) -> Vec<u8> {
-    // An empty last range says where a final hole ends.
+    // An empty last range marks the end of a trailing hole.
     let mut ranges = ranges
         .iter()
         .cloned()
@@ -209,8 +209,7 @@ fn data_ranges(file: &File, length: u64) -> io::Result<Vec<Range<u64>>> {
             break;
         };
         let start = data.start.max(offset) / BLOCK * BLOCK;
-        // A pod may change the file between two calls. At least one block makes sure that the loop
-        // advances.
+        // A pod may change the file between two calls, so always advance by at least one block.
         offset = data
             .end
             .min(length)
@@ -230,7 +229,7 @@ fn data_ranges(file: &File, length: u64) -> io::Result<Vec<Range<u64>>> {
     Ok(ranges)
 }
 
-/// The first range of data at or after an offset; `None` if only a hole follows.
+/// Returns the first data range at or after `offset`, or `None` if only a hole follows.
 #[cfg(any(target_os = "linux", target_os = "macos"))]
 fn next_data(file: &File, offset: u64) -> io::Result<Option<Range<u64>>> {
     use rustix::fs::{SeekFrom, seek};
@@ -241,7 +240,7 @@ fn next_data(file: &File, offset: u64) -> io::Result<Option<Range<u64>>> {
     match found {
         Ok(range) => Ok(Some(range)),
         Err(Errno::NXIO) => Ok(None),
-        // This file system does not tell where its holes are.
+        // This file system does not report holes, so treat the rest as data.
         Err(Errno::INVAL | Errno::NOTSUP | Errno::NOTTY) => Ok(Some(offset..u64::MAX)),
         Err(error) => Err(error.into()),
     }

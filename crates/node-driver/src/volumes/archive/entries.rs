@@ -1,7 +1,7 @@
 //! Reads the entries of an archive that a hostile worker may have written.
 //!
-//! The tar library reads long names and the ranges of a sparse file into memory, whatever their
-//! size. So its input ends early here.
+//! The tar library reads long names and the ranges of sparse files into memory, however large they
+//! are. This module limits its input to prevent that.
 
 use std::cell::Cell;
 use std::io::{self, Read};
@@ -12,19 +12,19 @@ use tar::{Archive, Entry, EntryType};
 
 use super::{BYTES_MAX, ENTRIES_MAX};
 
-/// The most bytes of the headers of one entry. They hold the ranges of any sparse file that a
+/// The maximum size of one entry's headers. It is enough for the ranges of any sparse file that a
 /// sender accepts.
 const HEADER_BYTES_MAX: u64 = 32 << 20;
-/// The longest path or target of a link: Linux's limit.
+/// The maximum length of a path or link target, which is Linux's limit.
 const NAME_BYTES_MAX: usize = 4_096;
 
-/// How far the library has read an archive, and how far it may.
+/// How far the library has read an archive, and how far it is allowed to read.
 struct Progress {
     position: Cell<u64>,
     limit: Cell<u64>,
 }
 
-/// An archive that fails where [`Progress::limit`] says.
+/// A reader that fails at [`Progress::limit`].
 pub(super) struct Limited<R> {
     input: R,
     progress: Rc<Progress>,
@@ -45,7 +45,7 @@ impl<R: Read> Read for Limited<R> {
     }
 }
 
-/// An archive within its limits.
+/// An archive reader that enforces the limits.
 pub(super) struct Reader<R: Read> {
     archive: Archive<Limited<R>>,
     progress: Rc<Progress>,
@@ -66,7 +66,8 @@ impl<R: Read> Reader<R> {
         Self { archive, progress }
     }
 
-    /// The entries. One that no sender writes, or that is beyond a limit, is an error.
+    /// Returns the entries. An entry that exceeds a limit, or that a sender would never write, is
+    /// an error.
     pub(super) fn entries(
         &mut self,
     ) -> io::Result<impl Iterator<Item = io::Result<Entry<'_, Limited<R>>>>> {
@@ -84,6 +85,7 @@ impl<R: Read> Reader<R> {
                     )));
                 }
                 check(&mut entry)?;
+                // Allow reading this entry's data and the next entry's headers, but no more.
                 let end = progress
                     .position
                     .get()
@@ -139,7 +141,7 @@ fn check(entry: &mut Entry<'_, impl Read>) -> io::Result<()> {
             | EntryType::Symlink
             | EntryType::Link
     );
-    // An extension could give the entry another size than its header does.
+    // A PAX extension could give the entry a different size than its header states.
     if !is_known || entry.pax_extensions()?.is_some() {
         return Err(io::Error::other(
             "the archive has an entry of an unknown kind",

@@ -1,4 +1,4 @@
-//! Archives keep the holes of sparse files, and hostile ones are refused.
+//! Archives preserve the holes of sparse files, and hostile archives are rejected.
 
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
@@ -27,7 +27,7 @@ fn an_archive_whose_top_is_a_link_to_another_folder_is_refused() {
     assert!(unpack(tar.into_inner().unwrap().as_slice(), &staging).is_err());
 }
 
-/// The archive of a directory, which must be complete.
+/// Packs a directory and asserts that the archive is complete.
 fn packed(directory: &Path) -> Vec<u8> {
     let mut archive = Vec::new();
     assert_eq!(pack(directory, &mut archive).unwrap().error, None);

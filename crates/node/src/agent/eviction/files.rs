@@ -1,8 +1,9 @@
-//! The pods' files during one shortage of a disk, and how much of them counts against each pod.
+//! Tracks the pods' disk usage during a shortage, and decides how much of it counts against each
+//! pod.
 //!
-//! An eviction frees a pod's ephemeral files and none of its claims. So only the growth of a claim
-//! counts. Where evicting every pod would not end the shortage either, the same holds for ephemeral
-//! files: the node stops the writers and leaves the others alone.
+//! An eviction frees a pod's ephemeral files but not its claims, so only the growth of a claim
+//! counts. If even evicting every pod would not end the shortage, the same applies to ephemeral
+//! files: the node stops the pods that are writing and leaves the others alone.
 
 use std::collections::BTreeMap;
 
@@ -12,13 +13,13 @@ use coracle_runtime::{ClaimsUse, Footprint, StorageUse};
 use crate::Signal;
 use crate::spec::pod_spec::PodView;
 
-/// The disk usage below which a pod's eviction frees nothing of note.
+/// The disk usage below which evicting a pod is not worthwhile.
 const DISK_BYTES_MIN: u64 = 1 << 20;
-/// The same in inodes.
+/// The inode usage below which evicting a pod is not worthwhile.
 const INODES_MIN: u64 = 256;
 
-/// The measurements of one shortage, in the unit of its signal. They outlast an evicted pod, as its
-/// claims do.
+/// The measurements taken during one shortage, in the unit of its signal. They are kept after a pod
+/// is evicted, because its claims remain.
 #[derive(Debug)]
 pub(super) struct PodFiles {
     signal: Signal,
@@ -29,13 +30,14 @@ pub(super) struct PodFiles {
 struct Files {
     ephemeral: Gauge,
     claims: Gauge,
-    /// The pod's own additions to its claims, where the runtime knows them.
+    /// What the pod itself added to its claims, if the runtime can tell.
     added: Gauge,
     has_uncounted_inodes: bool,
 }
 
 impl Files {
-    /// A claim may grow through another pod, and a pod may add what another one removes.
+    /// Returns the claim growth to attribute to this pod. It takes the smaller figure, because
+    /// another pod may grow the same claim or delete what this one adds.
     fn growth_of_claims(&self) -> u64 {
         match self.added.least {
             Some(_) => self.claims.growth().min(self.added.growth()),
@@ -48,7 +50,7 @@ impl Files {
 #[derive(Debug, Default)]
 struct Gauge {
     latest: u64,
-    /// `None`: it was never measured.
+    /// The lowest value seen, or `None` before the first measurement.
     least: Option<u64>,
 }
 
@@ -103,7 +105,7 @@ impl PodFiles {
         self.pods.values().any(|files| files.claims.least.is_some())
     }
 
-    /// Those of `pods` whose eviction may help, with the usage that counts against each. `deficit`
+    /// Returns the pods whose eviction may help, with the usage that counts against each. `deficit`
     /// is the amount that would end the shortage.
     pub(super) fn suspects(&self, pods: &[&PodView], deficit: u64) -> BTreeMap<Uid, u64> {
         let unmeasured = Files::default();
@@ -117,8 +119,8 @@ impl PodFiles {
             .values()
             .any(|files| files.claims.latest >= deficit);
         let is_of_inodes = self.signal == Signal::Inodes;
-        // A disk without free bytes stops the node's log, so every byte is worth freeing unless a
-        // claim has taken the space.
+        // A full disk stalls the node's log, so every byte is worth freeing unless a claim has
+        // taken the space.
         let counts_only_growth = freeable < deficit && (is_in_claims || is_of_inodes);
         let suspect = |pod: &&PodView| {
             let files = files_of(pod);
@@ -128,7 +130,7 @@ impl PodFiles {
                 files.ephemeral.latest
             };
             let used = ephemeral.saturating_add(files.growth_of_claims());
-            // The node does not measure host paths.
+            // Host paths are not measured, so a pod that has one remains a suspect.
             let has_host_path = pod
                 .spec()
                 .volumes()

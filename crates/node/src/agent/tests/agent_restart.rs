@@ -1,4 +1,4 @@
-//! How a restarted agent combines its checkpoint with the running containers.
+//! Tests how a restarted agent reconciles its checkpoint with the running containers.
 
 use std::time::Duration;
 

@@ -1,11 +1,11 @@
-//! The memory of pods: idle ones, and those whose specs expand to more than the node gives them.
+//! Tests the memory use of idle pods, and of pods whose specs expand beyond the node's limits.
 
 use expect_test::expect;
 use serde_json::{Value, json};
 
 use super::harness::{Harness, pod, secs};
 
-/// A node with a ConfigMap `large` of 1 MiB, and a pod that `change` has changed.
+/// Creates a node with a 1 MiB ConfigMap named `large`, and a pod modified by `change`.
 fn node_with(change: impl FnOnce(&mut Value)) -> Harness {
     let mut h = Harness::new();
     h.config_map("large", json!({"k": "x".repeat(1 << 20)}));

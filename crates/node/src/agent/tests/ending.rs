@@ -1,4 +1,4 @@
-//! How pods end.
+//! Tests for pod termination.
 
 use coracle_runtime::{ProbeResult, StorageLimits, StorageUse};
 use expect_test::expect;

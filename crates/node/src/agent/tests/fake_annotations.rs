@@ -1,4 +1,4 @@
-//! The default behaviour of containers on a fake node.
+//! The default behavior of containers on a fake node.
 
 use coracle_api::resources::PODS;
 use coracle_api::{Attributes, Object, ObjectKey, Revision};

@@ -1,5 +1,5 @@
-//! A world of one agent: a scripted runtime, an API server that stores every write, and a clock
-//! that the test moves.
+//! A test harness for one agent, with a scripted runtime, an API server that stores every write,
+//! and a manual clock.
 
 mod api_server;
 
@@ -24,14 +24,14 @@ use serde_json::{Value, json};
 use crate::fake::{FakeRuntime, Script};
 use crate::{Checkpoint, Input, NodeAgent, NodeConfig, Output, RequestId, RuntimeInfo};
 
-/// More steps than this without time passing are a loop.
+/// The number of steps without time passing that indicates an infinite loop.
 const STEPS_MAX: usize = 10_000;
 
 pub(super) fn secs(seconds: u64) -> Duration {
     Duration::from_secs(seconds)
 }
 
-/// So many bytes in files of one block.
+/// Returns the footprint of `bytes` spread over files of one block each.
 fn small_files(bytes: u64) -> Footprint {
     Footprint {
         bytes,
@@ -39,7 +39,7 @@ fn small_files(bytes: u64) -> Footprint {
     }
 }
 
-/// A pod of one container `c` of the image `img`, bound to the node.
+/// Returns a pod bound to the node, with one container `c` that uses the image `img`.
 pub(super) fn pod(name: &str) -> Value {
     json!({
         "metadata": {"name": name, "namespace": "default", "uid": format!("uid-{name}"), "generation": 1,
@@ -61,11 +61,11 @@ pub(super) struct Harness {
     requests: VecDeque<(RequestId, Request)>,
     objects: BTreeMap<ObjectKey, Value>,
     last_phases: BTreeMap<String, String>,
-    /// Whenever a pod turned ready, or no longer was.
+    /// Every change of a pod's readiness.
     readiness: Vec<String>,
     revision: u64,
     checkpoint: Option<Checkpoint>,
-    /// The checkpoint that is not durable yet, how many were given, and why the disk takes none.
+    /// The checkpoint that is not durable yet.
     unsaved: Option<Checkpoint>,
     pub(super) checkpoints: usize,
     pub(super) disk_refusal: Option<&'static str>,
@@ -78,26 +78,26 @@ pub(super) struct Harness {
     pod_writes: usize,
     probe_answer: Option<ProbeResult>,
     volume_refusal: Option<String>,
-    /// Sandboxes that were asked for, in order; and whether the runtime takes its time with them.
+    /// The requested sandboxes, in order.
     sandboxes: Vec<Sandbox>,
     sandboxes_wait: bool,
-    /// Whether the runtime has ids of its own for containers.
+    /// Whether the runtime assigns its own container IDs.
     has_own_ids: bool,
     connected: bool,
-    /// The status code for patches of the Node's status, which are then not stored.
+    /// If set, patches of the Node's status get this status code and are not stored.
     pub(super) node_status_answer: Option<u16>,
-    /// The events that the watch has not delivered yet; `None`: it delivers each at once.
+    /// The watch events that are held back, or `None` if they are delivered immediately.
     delayed: Option<VecDeque<Input>>,
-    /// How many tokens were given, and why no more are.
+    /// The number of tokens issued.
     tokens: usize,
     token_refusal: Option<&'static str>,
-    /// The use of pods by name, which stands for their memory, their disk and their processes.
+    /// Each pod's usage by name. One number stands for its memory, disk and processes.
     pub(super) used: BTreeMap<&'static str, u64>,
     /// The size of each pod's claims.
     pub(super) claim_bytes: BTreeMap<&'static str, u64>,
     /// The bytes that pods have added to their claims, where the runtime sees their writes.
     pub(super) added_bytes: BTreeMap<&'static str, u64>,
-    /// The removable images of the runtime.
+    /// The images that the runtime can remove.
     pub(super) images: Vec<StoredImage>,
 }
 
@@ -122,7 +122,7 @@ impl Harness {
         harness
     }
 
-    /// A node that runs containers beside WebAssembly.
+    /// A node that runs containers as well as WebAssembly.
     pub(super) fn with_containers() -> Self {
         let mut config = NodeConfig::new("node-1");
         config
@@ -190,7 +190,7 @@ impl Harness {
         harness
     }
 
-    // The behaviour of the world.
+    // Controlling the environment.
 
     pub(super) fn script(&mut self, image: &str, script: Script) {
         self.runtime.script(image, script);
@@ -214,7 +214,7 @@ impl Harness {
         self.run_until_idle();
     }
 
-    /// The program of a pod's container says whether it is ready.
+    /// Makes a container report its own readiness.
     pub(super) fn says_ready(&mut self, pod: &str, instance: u32, ready: bool) {
         let id = ContainerId {
             pod: format!("uid-{pod}").as_str().into(),
@@ -228,7 +228,7 @@ impl Harness {
         self.probe_answer = Some(result);
     }
 
-    /// Writing a volume fails so from now on; `None`: it succeeds.
+    /// Makes volume writes fail with this reason from now on, or succeed if it is `None`.
     pub(super) fn volume_refusal(&mut self, why: Option<&str>) {
         self.volume_refusal = why.map(str::to_owned);
     }
@@ -238,12 +238,12 @@ impl Harness {
         self.sandboxes_wait = true;
     }
 
-    /// The runtime has ids of its own for containers: `own-0` for each first instance, and so on.
+    /// Makes the runtime assign its own container IDs: `own-0` for each first instance, and so on.
     pub(super) fn has_own_ids(&mut self) {
         self.has_own_ids = true;
     }
 
-    /// The last sandbox that was asked for.
+    /// Returns the most recently requested sandbox.
     pub(super) fn sandbox(&self) -> &Sandbox {
         self.sandboxes.last().expect("a sandbox was asked for")
     }
@@ -256,7 +256,7 @@ impl Harness {
         self.connected = connected;
     }
 
-    /// The watch falls behind, while the API server still answers.
+    /// Holds back watch events while the API server keeps responding.
     pub(super) fn delay_watch(&mut self) {
         self.delayed = Some(VecDeque::new());
     }
@@ -295,7 +295,7 @@ impl Harness {
         self.store(ObjectKey::new(SECRETS, "default", name), value);
     }
 
-    /// A claim of the class `local`, and its volume on this node.
+    /// Creates a claim of the class `local`, and its volume on this node.
     pub(super) fn local_claim(&mut self, name: &str) {
         let claim = json!({"metadata": {"name": name, "namespace": "default", "uid": name}, "spec": {"volumeName": name}});
         let csi = json!({"driver": storage::LOCAL_DRIVER, "volumeAttributes": {"node": "node-1"}});
@@ -318,7 +318,7 @@ impl Harness {
         self.store(ObjectKey::new(resource, "", name), value);
     }
 
-    /// A client deletes a pod.
+    /// Deletes a pod as a client would.
     pub(super) fn delete(&mut self, name: &str, grace: i64) {
         let key = ObjectKey::new(PODS, "default", name);
         let mut pod = self.objects[&key].clone();
@@ -333,7 +333,7 @@ impl Harness {
         self.objects.remove(&ObjectKey::new(PODS, "default", name));
     }
 
-    /// A controller sets a condition of a pod.
+    /// Sets a pod condition as a controller would.
     pub(super) fn pod_condition(&mut self, name: &str, kind: &str, status: &str) {
         let key = ObjectKey::new(PODS, "default", name);
         let mut pod = self.objects[&key].clone();
@@ -343,7 +343,7 @@ impl Harness {
         self.store(key, pod);
     }
 
-    /// Whether the agent asks for a tick at once.
+    /// Returns whether the agent wants a tick immediately.
     pub(super) fn is_due(&self) -> bool {
         self.agent
             .next_wakeup()
@@ -374,7 +374,7 @@ impl Harness {
         self.remove(&ObjectKey::new(NODES, "", "node-1"));
     }
 
-    /// The process dies and starts again, with its checkpoint and another monotonic clock.
+    /// Simulates a process restart, with the checkpoint and a different monotonic clock.
     pub(super) fn restart(&mut self) {
         let checkpoint = self.checkpoint.clone();
         self.begin_anew(checkpoint);
@@ -394,7 +394,7 @@ impl Harness {
         self.tell_everything();
     }
 
-    /// Another process takes the fake node over, and knows only the API's objects.
+    /// Simulates another process taking over the fake node, knowing only the API objects.
     pub(super) fn take_over(&mut self) {
         self.runtime.lose_containers();
         self.pending.clear();
@@ -412,7 +412,7 @@ impl Harness {
         self.restart_agent_without_checkpoint();
     }
 
-    /// How many writes and Events all pods have had.
+    /// Returns the total number of writes and of Events for all pods.
     pub(super) fn pod_traffic(&self) -> (usize, usize) {
         (self.pod_writes, self.events.len())
     }
@@ -423,7 +423,7 @@ impl Harness {
         self.begin_anew(checkpoint);
     }
 
-    /// The agent dies before it has kept or told anything, and its containers go on.
+    /// Restarts the agent before it has saved or reported anything. Its containers keep running.
     pub(super) fn restart_agent_that_kept_nothing(&mut self) {
         for (_, pod) in self
             .objects
@@ -435,7 +435,7 @@ impl Harness {
         self.restart_agent_without_checkpoint();
     }
 
-    /// The agent starts again from its checkpoint, and its containers go on.
+    /// Restarts the agent from its checkpoint. Its containers keep running.
     pub(super) fn restart_agent(&mut self) {
         let checkpoint = self.checkpoint.clone();
         self.restart_agent_with(checkpoint);
@@ -450,7 +450,7 @@ impl Harness {
         self.tell_everything();
     }
 
-    /// The agent restarts from its checkpoint and gets no listing yet.
+    /// Restarts the agent from its checkpoint without sending it a listing.
     pub(super) fn restart_agent_untold(&mut self) {
         let checkpoint = self.checkpoint.clone();
         self.begin_agent(checkpoint);
@@ -495,7 +495,7 @@ impl Harness {
 
     // Time.
 
-    /// Lets everything happen that happens now.
+    /// Processes everything that is due, without advancing time.
     pub(super) fn run_until_idle(&mut self) {
         assert!(
             (0..STEPS_MAX).any(|_| !self.turn()),
@@ -503,7 +503,7 @@ impl Harness {
         );
     }
 
-    /// Gives the agent one input that is due; whether there was one.
+    /// Gives the agent one input that is due, and returns whether there was one.
     pub(super) fn turn(&mut self) -> bool {
         if let Some((id, request)) = self.requests.pop_front() {
             let response = self.serve(&request);
@@ -532,7 +532,7 @@ impl Harness {
         true
     }
 
-    /// How often instances of the containers with this name were started.
+    /// Returns how many times containers with this name were started.
     pub(super) fn starts_of(&self, container: &str) -> usize {
         self.timeline
             .iter()
@@ -558,7 +558,7 @@ impl Harness {
         self.run_until_idle();
     }
 
-    /// Lets time pass without any input, as for a stopped process.
+    /// Advances time without any input, as if the process were suspended.
     pub(super) fn pause(&mut self, duration: Duration) {
         self.now = self.now.after(duration);
     }
@@ -800,7 +800,7 @@ impl Harness {
         }));
     }
 
-    /// When pods turned ready, and when they no longer were.
+    /// Returns every change of a pod's readiness.
     pub(super) fn readiness(&self) -> &[String] {
         &self.readiness
     }
@@ -815,7 +815,7 @@ impl Harness {
         expected.assert_eq(&lines(&self.events, |_| true));
     }
 
-    /// The Events of one reason.
+    /// Returns the Events with the given reason.
     #[track_caller]
     pub(super) fn check_event(&self, reason: &str, expected: Expect) {
         expected.assert_eq(&lines(&self.events, |line| {

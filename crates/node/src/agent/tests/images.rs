@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::harness::{Harness, pod, secs};
 use crate::fake::Script;
 
-/// A Secret's type and data with a user of a registry.
+/// Returns the type and data of a pull Secret for a registry user.
 fn pull_secret(server: &str, user: &str) -> (&'static str, Value) {
     let config = json!({"auths": {server: {"username": user, "password": "secret"}}}).to_string();
     (

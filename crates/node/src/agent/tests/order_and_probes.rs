@@ -1,4 +1,4 @@
-//! The order among containers, and probes.
+//! Tests for container ordering and probes.
 
 use coracle_runtime::ProbeResult;
 use expect_test::expect;

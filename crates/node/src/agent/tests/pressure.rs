@@ -1,4 +1,5 @@
-//! A machine that runs short: the Node's conditions, admission, and the choice of the pod to evict.
+//! Tests for resource pressure: the Node's conditions, admission, and the choice of the pod to
+//! evict.
 
 use coracle_runtime::StoredImage;
 use serde_json::{Value, json};
@@ -26,7 +27,7 @@ fn measure(h: &mut Harness, signal: Signal, available: u64, seconds: u64) {
     }
 }
 
-/// Runs a pod that uses this many Mi. `spec` has further fields of its spec.
+/// Runs a pod that uses `used` Mi. `spec` holds additional spec fields.
 fn run(h: &mut Harness, name: &'static str, used: u64, request: Option<&str>, spec: Value) {
     let mut pod = pod(name);
     if let Some(request) = request {
@@ -48,7 +49,7 @@ fn pressure(h: &Harness) -> Vec<&str> {
     types.filter(|kind| kind.ends_with("Pressure")).collect()
 }
 
-/// The pods that a shortage of a minute evicts, in order.
+/// Returns the pods that a one-minute shortage evicts, in order.
 fn evicted_by(h: &mut Harness, signal: Signal) -> Vec<&'static str> {
     let mut evicted = Vec::new();
     for _ in 0..60 {

@@ -7,7 +7,7 @@ use serde_json::json;
 use super::harness::{Harness, pod, secs};
 use crate::fake::Script;
 
-/// A runtime that does not see whether its containers listen.
+/// A runtime that cannot tell whether its containers are listening.
 fn blind() -> Script {
     Script::ready_after(secs(3600))
 }

@@ -1,4 +1,4 @@
-//! The pods that a node refuses, and its messages.
+//! Tests which pods a node rejects, and with which messages.
 
 use coracle_api::resources::RUNTIME_CLASSES;
 use coracle_runtime::Exit;

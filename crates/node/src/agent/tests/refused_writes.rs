@@ -1,8 +1,8 @@
-//! An API server that refuses the agent's writes, or does not keep them.
+//! Tests with an API server that rejects or discards the agent's writes.
 
 use super::harness::{Harness, pod, secs};
 
-/// A node with the ready pod `web`. The Node is not Ready, and the agent's patches of its status
+/// Creates a node with the ready pod `web`. The Node is not Ready, and the agent's status patches
 /// get this code and change nothing.
 fn refused_with(code: u16) -> Harness {
     let mut h = Harness::new();

@@ -1,4 +1,4 @@
-//! Resizing in place, and resources of whole pods. The node has one core.
+//! Tests for in-place resizing and pod-level resources. The node has one core.
 
 use serde_json::{Value, json};
 

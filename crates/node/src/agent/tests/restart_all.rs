@@ -6,8 +6,8 @@ use serde_json::json;
 use super::harness::{Harness, pod, secs};
 use crate::fake::Script;
 
-/// A pod that never restarts by its policy: five seconds of init, then a worker, and a watcher that
-/// exits after five more.
+/// Runs a pod whose restart policy is `Never`. It has five seconds of init, then a worker, and a
+/// watcher that exits after five more seconds.
 fn watched(exit_code: i32) -> Harness {
     let mut node = Harness::new();
     node.script("setup", Script::exits(secs(5), 0));

@@ -37,7 +37,7 @@ fn a_pod_that_says_nothing_waits_for_its_image_to_say_what_runs_it() {
     assert_eq!(h.status("web")["podIP"], "10.42.0.128");
 }
 
-/// A pod of one container for each image.
+/// Returns a pod with one container per image.
 fn pod_of(name: &str, images: &[&str]) -> Value {
     let mut pod = pod(name);
     let container =
@@ -155,8 +155,8 @@ fn a_pod_on_the_hosts_network_has_its_address_and_takes_none() {
     assert_eq!(h.status("two")["podIP"], "10.42.0.2");
 }
 
-/// A probe that was due and could not be made kept the agent awake for ever, and nothing else was
-/// heard.
+/// Regression test: a probe that was due but could not run kept the agent busy forever, which
+/// starved all other inputs.
 #[test]
 fn a_container_that_was_taken_over_is_not_probed_before_its_sandbox_is_there() {
     let mut h = Harness::new();

@@ -14,7 +14,7 @@ fn running() -> Harness {
     running_with(5, json!([{"key": UNREACHABLE, "operator": "Exists"}]))
 }
 
-/// The same, with the seconds for a stop and the tolerations of `kept`.
+/// Like `running`, but with a custom stop time in seconds and tolerations for `kept`.
 fn running_with(stop: u64, tolerations: Value) -> Harness {
     let mut h = Harness::new();
     let mut kept = pod("kept");
@@ -32,7 +32,7 @@ fn running_with(stop: u64, tolerations: Value) -> Harness {
     h
 }
 
-/// Does what the control plane does to a silent node, and tells the agent nothing yet.
+/// Does what the control plane does to an unreachable node, without telling the agent yet.
 fn lose(h: &mut Harness, grace: i64) {
     h.delay_watch();
     h.node_condition("Ready", "Unknown");

@@ -26,7 +26,7 @@ fn entry(index: u64, term: u64) -> Entry {
     }
 }
 
-/// Messages that are wrong in every state: `last` is the end of the log, `term` the term.
+/// Messages that are invalid in every state, given the current term and the last log index.
 fn always_wrong(term: u64, last: u64) -> Vec<Forged> {
     let change = |data: &[u8]| {
         let data = Bytes::copy_from_slice(data);

@@ -1,4 +1,4 @@
-//! Timers of members: wake-ups, timeouts and campaigns.
+//! Tests of members' timers: wake-ups, timeouts and campaigns.
 
 use super::*;
 
@@ -12,7 +12,8 @@ fn a_leader_that_is_gone_is_followed_within_a_few_heartbeats() {
     for id in [1, 2, 3].map(MemberId).into_iter().filter(|id| *id != old) {
         group.step(id, Input::Gone(old));
     }
-    // Two heartbeats of 100 ms, and a round of messages: the shortest silence would be 600 ms.
+    // Wait for two 100 ms heartbeats and a round of messages. The shortest election timeout is 600
+    // ms.
     group.pass(21);
     assert!(group.leader().is_some_and(|leader| leader != old));
 }

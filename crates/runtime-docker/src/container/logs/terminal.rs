@@ -1,6 +1,6 @@
-//! The log of a container that has a terminal. Docker sends it without frames. The client of its
-//! API waits for the ends of lines, which a program that draws over its line never writes. So it is
-//! asked for here, and cut where Docker cut it.
+//! Reads the log of a container that has a terminal. Docker sends this log without frames, and the
+//! API client then waits for newlines, which a program that redraws its line never writes. This
+//! module therefore requests the log itself, and splits it where Docker did.
 
 use std::path::{Path, PathBuf};
 
@@ -16,10 +16,10 @@ use tokio::net::UnixStream;
 
 /// The size at which Docker splits lines, in bytes.
 pub(super) const PIECE_BYTES: usize = 16 << 10;
-/// Docker's prefix of each piece: its time with nine digits after the second, and a space.
+/// The length of Docker's prefix on each chunk: a timestamp with nanoseconds, and a space.
 const STAMP_BYTES: usize = 31;
 
-/// The pieces of a log from that second on, each with its time.
+/// Streams the chunks of a log from `since` onward, each with its timestamp prefix.
 pub(super) fn pieces(
     socket: &Path,
     docker: &str,
@@ -39,7 +39,8 @@ pub(super) fn pieces(
 enum State {
     /// The request to send: the Engine's socket and the path.
     Asking(PathBuf, String),
-    /// With the unconsumed bytes: less than a piece, plus the rest of the last read.
+    /// The response body and the unconsumed bytes: less than one chunk, plus the rest of the last
+    /// read.
     Reading(Incoming, BytesMut),
     Ended(BytesMut),
 }
@@ -87,7 +88,7 @@ async fn ask(socket: &Path, path: String) -> Result<Incoming, Error> {
     }
 }
 
-/// Takes the next piece: a line, a part of a long one, or the remainder at the end.
+/// Takes the next chunk: a line, part of a long line, or the remainder at the end of the log.
 fn cut(read: &mut BytesMut, is_end: bool) -> Option<Bytes> {
     let text = read.get(STAMP_BYTES..).unwrap_or_default();
     let part = &text[..text.len().min(PIECE_BYTES)];

@@ -13,7 +13,7 @@ fn stamp(millis: i64) -> String {
     Timestamp::from_nanos(millis * 1_000_000).rfc3339_nano()
 }
 
-/// A piece as it comes out of Docker's log.
+/// Encodes a chunk as it appears in Docker's log.
 fn frame(output: u8, millis: i64, text: &str) -> Vec<u8> {
     let text = format!("{} {text}", stamp(millis));
     let length = u32::try_from(text.len()).unwrap().to_be_bytes();
@@ -23,7 +23,8 @@ fn frame(output: u8, millis: i64, text: &str) -> Vec<u8> {
 const FOLLOWING: &str = "GET /containers/docker-id/logs?follow=true";
 const ENDED: &[u8] = br#"{"Id":"docker-id","State":{"Running":false}}"#;
 
-/// The host's log of a container that has ended, once the runtime says that it has read everything.
+/// Returns the host's log of an exited container, once the runtime reports that it has read
+/// everything.
 async fn read(engine: &FakeEngine, tty: bool) -> [String; 2] {
     let folder = tempfile::tempdir().unwrap();
     let host = Arc::new(FakeHost::default());
@@ -55,7 +56,7 @@ async fn read(engine: &FakeEngine, tty: bool) -> [String; 2] {
 
 #[tokio::test]
 async fn what_an_engine_did_not_tell_its_follower_before_the_container_ended_is_read_after_it() {
-    // Standard error is in the log before a line written to standard output a moment earlier.
+    // A stderr line appears in the log before a stdout line that was written a moment earlier.
     let told = [
         frame(1, 5_000, "first\n"),
         frame(2, 5_002, "oops\n"),

@@ -1,4 +1,4 @@
-//! The creation of a guest instance from the environment of its container.
+//! Creates guest instances from their container's environment.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -25,8 +25,8 @@ use crate::wasi::sockets::GuestNetwork;
 use crate::wasi::sockets::wasi1::Descriptors;
 use crate::wasi::stdio::{Log, Outputs};
 
-/// The most handles of an instance: open files, sockets and their streams, tasks that wait. Their
-/// host memory, a few megabytes at most, does not count as the guest's.
+/// The maximum number of handles per instance: open files, sockets, their streams and waiting
+/// tasks. They take a few megabytes of host memory at most, which is not charged to the guest.
 const HANDLES_MAX: usize = 4_096;
 
 /// The initial environment of every instance of a container.
@@ -38,19 +38,19 @@ pub(crate) struct Environment {
     /// The outputs to attached clients.
     pub(crate) outputs: Arc<Outputs>,
     pub(crate) platform: Arc<Platform>,
-    /// The states of the imported interfaces, until the container has ended.
+    /// The state of the imported interfaces. It is dropped when the container exits.
     pub(crate) states: Option<Weak<States>>,
 }
 
 /// Where an instance's standard streams go.
 #[derive(Clone, Debug, Default)]
 pub(crate) enum Stdio {
-    /// Outputs to the container's log; the input is at its end, as `stdin: false` has it.
+    /// Output goes to the container's log, and input is at end-of-file, as with `stdin: false`.
     #[default]
     Log,
-    /// The same, with an input that attached clients write.
+    /// Output goes to the container's log, and attached clients write the input.
     Open(GuestIn),
-    /// To and from a client.
+    /// All three streams are connected to a client.
     Streams {
         stdin: GuestIn,
         stdout: GuestOut,
@@ -94,10 +94,10 @@ impl Environment {
                     .stderr(stderr.clone());
             }
         }
-        // A component that has files runs where it may wait for them. A module would wait for the
-        // time in the same way.
+        // A component with files runs on a thread that may block on them. A module must not block,
+        // because with this flag its sleeps would block the thread too.
         builder.allow_blocking_current_thread(!code.is_module());
-        // The operating system's network is out of reach.
+        // Guests must never reach the operating system's network directly.
         builder
             .allow_tcp(false)
             .allow_udp(false)
@@ -114,7 +114,7 @@ impl Environment {
         Ok((wasi, module_files))
     }
 
-    /// A store for a new instance, bound to the container's account.
+    /// Creates the store for a new instance, which is charged to the container's account.
     pub(crate) fn store(
         &self,
         code: &Code,
@@ -174,6 +174,7 @@ impl Environment {
             store.fuel_async_yield_interval(Some(account.fuel_interval))?;
         }
         refuel(&mut store, None)?;
+        // At every epoch tick, charge the fuel used so far and yield if the time slice is over.
         store.set_epoch_deadline(1);
         store.epoch_deadline_callback(move |context| {
             charge_fuel(context)?;

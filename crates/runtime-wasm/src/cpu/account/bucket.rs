@@ -1,15 +1,15 @@
-//! A quota as a token bucket that may go into debt: the guest waits off an overrun before its next
-//! slice.
+//! A token bucket that can go into debt. A guest that overruns its quota pays the debt off by
+//! waiting before its next slice.
 
 use std::time::{Duration, Instant};
 
-/// Tokens that flow in at a rate.
+/// A token bucket that refills at a fixed rate.
 #[derive(Debug)]
 pub(super) struct Bucket {
     per_second: u64,
-    /// The most tokens that gather while nothing runs: one period's.
+    /// The maximum number of tokens that accumulate while nothing runs: one period's worth.
     capacity: i128,
-    /// Tokens times a thousand million, so that nothing is rounded away.
+    /// The number of tokens times [`SCALE`], which avoids rounding errors.
     level: i128,
     filled: Instant,
 }
@@ -18,7 +18,7 @@ pub(super) struct Bucket {
 const SCALE: i128 = 1_000_000_000;
 
 impl Bucket {
-    /// A full bucket.
+    /// Creates a full bucket.
     pub(super) fn new(per_second: u64, period: Duration, now: Instant) -> Self {
         let capacity = i128::from(per_second) * period.as_nanos() as i128;
         Self {
@@ -41,10 +41,10 @@ impl Bucket {
         self.level -= i128::from(units) * SCALE;
     }
 
-    /// How long until it is half full, if it is empty.
+    /// Refills the bucket and, if it is still empty, returns how long it needs to become half full.
     ///
-    /// Half, not full: a timer that fires late must not spill tokens, or the long-run rate would be
-    /// too low.
+    /// The target is half rather than full so that a late timer does not overflow the bucket, which
+    /// would lower the long-run rate.
     pub(super) fn pause(&mut self, now: Instant) -> Option<Duration> {
         let elapsed = now.saturating_duration_since(self.filled).as_nanos() as i128;
         self.filled = now;

@@ -1,4 +1,4 @@
-//! A CPU limit that may come, change or go while guests run.
+//! A CPU limit that can be added, changed or removed while guests run.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, OnceLock, PoisonError};
@@ -7,7 +7,7 @@ use std::time::Instant;
 use super::bucket::Bucket;
 use super::{NANOS_A_MILLI, PERIOD};
 
-/// The CPU limit of a container or a pod. The default has none, and costs no lock.
+/// The CPU limit of a container or a pod. The default is no limit, which takes no lock to check.
 #[derive(Debug, Default)]
 pub(super) struct Quota {
     applies: AtomicBool,
@@ -15,7 +15,7 @@ pub(super) struct Quota {
 }
 
 impl Quota {
-    /// Sets the limit in thousandths of a core.
+    /// Sets the limit in millicores.
     pub(super) fn set(&self, millis: Option<u64>, now: Instant) {
         if let Some(rate) = millis.map(|millis| millis.max(1).saturating_mul(NANOS_A_MILLI)) {
             let bucket = self

@@ -1,4 +1,4 @@
-//! `ls` and `cat`: a look at a container's files.
+//! `ls` and `cat`, for inspecting a container's files.
 
 use std::ffi::OsString;
 use std::io::{self, Write};
@@ -8,7 +8,8 @@ use cap_std::fs::Metadata;
 use super::{Tool, guest_path, locate, mode_of};
 use crate::volume::{Access, Location, Mounts};
 
-/// The most names of one folder that `ls` and `tar` hold in memory.
+/// The maximum number of entries in one directory, because `ls` and `tar` hold their names in
+/// memory.
 const NAMES_MAX: usize = 100_000;
 
 /// The options of `ls`.
@@ -41,7 +42,7 @@ pub(super) fn ls(arguments: &[String]) -> Result<Tool, String> {
     Ok(Tool::List(listing, paths))
 }
 
-/// Visits each path and reports each failure; the exit code.
+/// Visits each path, reports any failures, and returns the exit code.
 pub(super) fn each(
     tool: &str,
     paths: &[String],
@@ -62,7 +63,7 @@ pub(super) fn cat(mounts: &Mounts, path: &str, stdout: &mut dyn Write) -> io::Re
     io::copy(&mut locate(mounts, path)?.open_file()?, stdout).map(drop)
 }
 
-/// The names in a folder, sorted.
+/// Returns the sorted names in a directory.
 pub(super) fn names(folder: &Location) -> io::Result<Vec<OsString>> {
     let names = folder
         .open_dir()?
@@ -80,7 +81,7 @@ pub(super) fn names(folder: &Location) -> io::Result<Vec<OsString>> {
 }
 
 impl Listing {
-    /// Lists a file or a folder, the latter under a heading if `headed`.
+    /// Lists a file or a directory. A directory gets a heading if `headed` is true.
     pub(super) fn list(
         self,
         mounts: &Mounts,
@@ -102,7 +103,7 @@ impl Listing {
             .iter()
             .filter(|name| self.all || !name.as_encoded_bytes().starts_with(b"."))
         {
-            // The guest may have removed the file since, or the node hides it.
+            // Skip files that the guest has since removed, or that the node hides.
             if let Ok(found) = mounts
                 .locate(&folder.join(name), Access::NoFollow)
                 .and_then(|at| at.metadata())

@@ -32,26 +32,26 @@ use crate::cpu::placement::Spawner;
 use crate::network::pipe::Inside;
 use crate::open_files::{OpenFiles, Permit};
 
-/// How long each part of a request may take where the guest sets no limit: wasmtime's own default.
+/// The timeout for each phase of a request if the guest sets none. This is wasmtime's default.
 const TIMEOUT: Duration = Duration::from_mins(10);
 /// How long a connection waits for the next request. Most servers wait longer, so the client closes
 /// first.
 const IDLE_TIME: Duration = Duration::from_secs(30);
-/// How long an HTTP/2 connection with a request may be silent before a ping, and how long the
-/// answer may take. Both are client-go's.
+/// How long an HTTP/2 connection with an open request may be silent before a ping, and how long the
+/// reply may take. Both values match client-go.
 const PING_AFTER: Duration = Duration::from_secs(30);
 const PING_WAIT: Duration = Duration::from_secs(15);
-/// The most connections that a container keeps. hyper bounds them only for each host, and a guest
-/// chooses the hosts.
+/// The maximum number of pooled connections per container. hyper has only a per-host limit, and the
+/// guest chooses the hosts.
 const KEPT_MAX: usize = 128;
-/// The most bytes of a response that the host reads ahead of the guest.
+/// The maximum number of response bytes that the host reads ahead of the guest.
 const READ_AHEAD_BYTES: u32 = 256 << 10;
-/// The window of an HTTP/2 connection. It has room for all of a pod's requests, so an unread
-/// response stalls no other.
+/// The window of an HTTP/2 connection. It covers all of a pod's requests, so an unread response
+/// cannot stall the others.
 const CONNECTION_WINDOW_BYTES: u32 = READ_AHEAD_BYTES * 1_024;
 
-/// The host and port of a URI, and whether it asks for TLS. `None` if the authority has a user or
-/// an impossible port.
+/// Returns a URI's host and port, and whether it uses TLS. Returns `None` if the authority has a
+/// user name or an invalid port.
 pub(super) fn destination(uri: &Uri) -> Option<(Destination, bool)> {
     let is_tls = uri.scheme() == Some(&Scheme::HTTPS);
     let after_host = uri.authority()?.as_str().strip_prefix(uri.host()?)?;
@@ -60,7 +60,7 @@ pub(super) fn destination(uri: &Uri) -> Option<(Destination, bool)> {
         "" | ":" => 80,
         port => port.strip_prefix(':')?.parse().ok()?,
     };
-    // An IPv6 address stands in brackets in a URI, and without them in a destination.
+    // An IPv6 address has brackets in a URI, but not in a `Destination`.
     let host = uri
         .host()?
         .trim_start_matches('[')
@@ -77,10 +77,9 @@ pub(crate) struct HttpClient {
 
 struct Pool {
     client: Client<Dialer, WasiBody>,
-    /// For gRPC without TLS, which needs HTTP/2 and cannot negotiate it. It begins with the first
-    /// such request.
+    /// For gRPC without TLS, which needs HTTP/2 but cannot negotiate it. Created on first use.
     cleartext_http2: Option<Client<Dialer, WasiBody>>,
-    /// Each kept connection holds a clone.
+    /// Each pooled connection holds a clone, so the reference count tracks their number.
     connections: Arc<()>,
 }
 
@@ -88,7 +87,7 @@ struct Pool {
 #[derive(Debug)]
 pub(super) struct Failure {
     pub(super) error: Error,
-    /// The cause of a failure of TLS, for which WASI's error has no room.
+    /// The cause of a TLS failure, which WASI's error type cannot carry.
     pub(super) explanation: Option<String>,
 }
 
@@ -102,8 +101,7 @@ impl From<Error> for Failure {
 }
 
 impl HttpClient {
-    /// A client without connections. They will run on `io`, because a guest's thread may block or
-    /// end.
+    /// Creates a client. Its connections run on `io`, because a guest's thread may block or exit.
     pub(super) fn new(host: Arc<dyn RuntimeHost>, pod: Uid, files: OpenFiles, io: Spawner) -> Self {
         Self {
             dialer: Dialer {
@@ -117,18 +115,20 @@ impl HttpClient {
         }
     }
 
-    /// Sends a request with an absolute URI. The response's body keeps `permit`.
+    /// Sends a request with an absolute URI. The response body holds `permit`.
     pub(super) async fn send(
         &self,
         mut request: Request<WasiBody>,
         options: RequestOptions,
         permit: OwnedSemaphorePermit,
     ) -> Result<Response<WasiBody>, Failure> {
-        // hyper sets the header again for HTTP/1. Some HTTP/2 servers refuse it beside
+        // hyper adds the header back for HTTP/1. Some HTTP/2 servers reject it alongside
         // `:authority`.
         request.headers_mut().remove(header::HOST);
         let mut connection = capture_connection(&mut request);
         let mut response = self.request(request);
+        // WASI has separate timeouts for connecting and for the first byte. The first phase ends
+        // when hyper has picked a connection.
         let connecting = async {
             tokio::select! {
                 biased;
@@ -142,8 +142,8 @@ impl HttpClient {
             None => timeout(options.first_byte_timeout.unwrap_or(TIMEOUT), response)
                 .await
                 .map_err(|_| {
-                    // The connection may be dead, and an HTTP/2 connection would take the next
-                    // request as well.
+                    // The connection may be dead. Poison it, or HTTP/2 would send the next request
+                    // over it too.
                     connection
                         .connection_metadata()
                         .iter()
@@ -154,7 +154,8 @@ impl HttpClient {
         let response = response
             .map_err(|error| failure(&error))
             .inspect_err(|failure| {
-                // Idle connections may hold the descriptors that this request lacks.
+                // Drop the pool, because its idle connections may hold the descriptors that this
+                // request needed.
                 if matches!(failure.error, Error::ConnectionLimitReached) {
                     self.pool().take();
                 }
@@ -178,7 +179,8 @@ impl HttpClient {
     fn request(&self, request: Request<WasiBody>) -> legacy::ResponseFuture {
         let is_grpc = has_grpc_content_type(request.headers());
         let mut pool = self.pool();
-        // A dropped pool closes its idle connections at once, and the others after their responses.
+        // Start over with a new pool if this one is too large. A dropped pool closes its idle
+        // connections at once, and the others after their responses.
         pool.take_if(|pool| Arc::strong_count(&pool.connections) > KEPT_MAX);
         let pool = pool.get_or_insert_with(|| {
             let connections = Arc::new(());
@@ -287,8 +289,8 @@ impl tower::Service<Uri> for Dialer {
             let (to, is_tls) = destination(&uri)
                 .ok_or_else(|| OpenError::new(OpenErrorKind::NoSuchHost, "no such host"))?;
             let descriptor = files.acquire().map_err(OpenError::from)?;
-            // hyper finishes a dial whose request took another connection, so the dial needs its
-            // own bound.
+            // hyper finishes a dial even if its request used another connection, so the dial needs
+            // its own timeout.
             let connecting = host.connect_http(&pod, to, is_tls);
             let connecting =
                 AbortOnDropHandle::new(io.spawn(async move { timeout(TIMEOUT, connecting).await }));
@@ -316,7 +318,7 @@ impl tower::Service<Uri> for Dialer {
 struct Stream {
     io: TokioIo<Inside>,
     is_http2: bool,
-    /// `None`: the connection serves one request.
+    /// `None` if the connection must not be reused.
     kept: Option<Arc<()>>,
     _descriptor: Permit,
 }
@@ -328,6 +330,7 @@ impl Connection for Stream {
         } else {
             Connected::new()
         };
+        // Poisoning keeps hyper from returning the connection to its pool.
         if self.kept.is_none() {
             connected.poison();
         }
@@ -363,8 +366,8 @@ impl Write for Stream {
     }
 }
 
-/// Waits for an answer from inside the process, as long as for one from a server. The response's
-/// body keeps `permit`.
+/// Waits for a response from within the process, with the same timeouts as for a remote server. The
+/// response body holds `permit`.
 pub(super) async fn within_timeouts(
     response: impl Future<Output = Response<WasiBody>>,
     options: RequestOptions,
@@ -388,8 +391,8 @@ pub(super) async fn within_timeouts(
 struct TimedBody<B> {
     incoming: B,
     gap_max: Duration,
-    /// The end of the current wait. It begins when the guest asks, so a slow guest causes no
-    /// timeout.
+    /// The deadline of the current wait. It starts when the guest polls, so a slow guest does not
+    /// cause a timeout.
     gap: Option<Pin<Box<Sleep>>>,
     _permit: OwnedSemaphorePermit,
 }

@@ -54,7 +54,7 @@ impl Service {
         })
     }
 
-    /// Answers a client's request.
+    /// Routes and handles a client's request.
     pub(super) async fn respond_by_route(
         &self,
         application: &Assembly,
@@ -73,8 +73,8 @@ impl Service {
             .await
     }
 
-    /// A component's request may not wait for an instance, because the waiting callers could hold
-    /// all of them.
+    /// Sends a request along its route. A request from a component must not wait for an instance:
+    /// the waiting callers could hold all of them and deadlock.
     async fn follow(
         &self,
         route: Route,

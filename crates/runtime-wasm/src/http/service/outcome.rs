@@ -1,5 +1,4 @@
-//! Writes a line with the request's path to the container's log whenever a handler does not finish
-//! its answer.
+//! Logs a request's path whenever its handler fails to finish the response.
 
 use std::fmt;
 use std::pin::Pin;
@@ -14,15 +13,15 @@ use wasmtime_wasi_http::WasiBody;
 
 use super::{Service, plain};
 
-/// The characters of a path that the log shows.
+/// The maximum number of characters of a path in the log.
 const PATH_MAX: usize = 256;
 
-/// A request that a handler works on.
+/// Tracks a request while its handler runs.
 pub(super) struct Outcome {
     service: Arc<Service>,
     method: Method,
     uri: Uri,
-    /// The answer is complete, or the log has its line.
+    /// Whether the response has completed, or its failure has been logged.
     is_accounted_for: bool,
 }
 
@@ -38,7 +37,7 @@ impl Outcome {
         }
     }
 
-    /// The response for the client. `None`: the handler ended without an answer.
+    /// Builds the client's response. `answer` is `None` if the handler exited without responding.
     pub(super) fn answer(
         mut self,
         answer: Option<Result<Response<WasiBody>, impl fmt::Display>>,
@@ -75,7 +74,7 @@ impl Outcome {
         }
     }
 
-    /// The line leaves the query out, which may hold secrets.
+    /// Logs the failure, once. The query string is omitted because it may contain secrets.
     fn fail(&mut self, why: &str) {
         if !std::mem::replace(&mut self.is_accounted_for, true) {
             let line = format!(
@@ -99,10 +98,10 @@ impl Drop for Outcome {
     }
 }
 
-/// The body of an answer.
+/// A response body that logs if it is cut short.
 struct Watched {
     body: WasiBody,
-    /// The bytes of its `content-length` that have not come yet.
+    /// The bytes of `content-length` that have not arrived yet.
     missing: usize,
     outcome: Outcome,
 }

@@ -1,7 +1,8 @@
-//! `wasi:config/store`: the container's environment, by its names and in its order.
+//! `wasi:config/store`, which exposes the container's environment variables in their original
+//! order.
 //!
-//! Its functions cannot fail here: the environment, ConfigMaps and Secrets by `envFrom` included,
-//! was made before the container was.
+//! Its functions cannot fail, because the environment is resolved before the container is created.
+//! That includes the ConfigMaps and Secrets from `envFrom`.
 
 use wasmtime::component::{ComponentType, Linker, Lower};
 
@@ -10,10 +11,9 @@ use crate::wasi::interface::{Getter, Interface};
 
 const NAME: &str = "wasi:config/store@0.2.0-rc.1";
 
-/// The interface has no state.
+/// A marker type, since the interface has no state.
 struct Config;
 
-/// The interface's error.
 #[derive(ComponentType, Lower)]
 #[component(variant)]
 enum Error {
@@ -33,6 +33,7 @@ fn link(linker: &mut Linker<Guest>, caller: Getter<Config>) -> wasmtime::Result<
     let mut store = linker.instance(NAME)?;
     store.func_wrap("get", move |mut guest, (key,): (String,)| {
         let env = caller(guest.data_mut()).container.env();
+        // Search backwards, so that the last definition of a variable wins.
         let value = env
             .iter()
             .rev()

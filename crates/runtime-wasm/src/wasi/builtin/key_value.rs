@@ -1,4 +1,4 @@
-//! `wasi:keyvalue`: a guest's calls are the host's to answer, and a bucket is its name.
+//! `wasi:keyvalue`. Calls are forwarded to the host, and a bucket handle is just a name.
 
 use bytes::Bytes;
 use coracle_runtime::{KeyValueAnswer, KeyValueCall, KeyValueError};
@@ -14,7 +14,7 @@ const STORE: &str = "wasi:keyvalue/store@0.2.0-draft";
 const ATOMICS: &str = "wasi:keyvalue/atomics@0.2.0-draft";
 const BATCH: &str = "wasi:keyvalue/batch@0.2.0-draft";
 
-/// The interfaces have no state.
+/// A marker type, since the interfaces have no state.
 struct KeyValue;
 
 /// A bucket that a guest has opened.
@@ -22,14 +22,14 @@ struct Bucket {
     name: String,
 }
 
-/// The error of all drafts of `wasi:keyvalue`, as a guest gets it.
+/// The error that a guest receives, which is the same in all drafts of `wasi:keyvalue`.
 #[derive(ComponentType, Lower, Lift, Debug)]
 #[component(variant)]
 pub enum Error {
-    /// There cannot be a bucket of this name.
+    /// The name is not valid for a bucket.
     #[component(name = "no-such-store")]
     NoSuchStore,
-    /// The guest may not use it.
+    /// The guest may not use this bucket.
     #[component(name = "access-denied")]
     AccessDenied,
     /// Any other failure, with its message.
@@ -58,14 +58,14 @@ impl From<KeyValueError> for Error {
 
 type Context<'a> = StoreContextMut<'a, Guest>;
 
-/// A bucket, its call, and the conversion of the answer.
+/// A bucket, the call to make on it, and a function that converts the result.
 type Prepared<F> = (Resource<Bucket>, Result<KeyValueCall, KeyValueError>, F);
 
 pub(super) fn interface() -> Interface {
     Interface::new([STORE, ATOMICS, BATCH], link, |_| KeyValue)
 }
 
-/// Links a function that makes one call.
+/// Links a function that makes a single key-value call.
 fn link_call<P, R, F>(
     (instance, caller): (&mut LinkerInstance<'_, Guest>, Getter<KeyValue>),
     name: &str,
@@ -170,6 +170,7 @@ fn link(linker: &mut Linker<Guest>, caller: Getter<KeyValue>) -> wasmtime::Resul
         (&mut linker.instance(ATOMICS)?, caller),
         "increment",
         |(bucket, key, delta): (_, _, u64)| {
+            // The store's counters are signed, but this interface's are unsigned.
             let delta = i64::try_from(delta)
                 .map_err(|_| KeyValueError::Other(format!("a delta is at most {}", i64::MAX)));
             (

@@ -1,8 +1,8 @@
-//! `coracle:pod/lifecycle`: a guest learns that it is to end, says whether it is ready, and reads
-//! its pod's metadata.
+//! `coracle:pod/lifecycle`, through which a guest learns that it should exit, reports its
+//! readiness, and reads its pod's metadata.
 //!
-//! `wit/lifecycle.wit` describes it to guests of WASI 0.2, `wit/lifecycle-0.3.wit` to those of 0.3,
-//! where waiting is a function that takes its time.
+//! `wit/lifecycle.wit` defines it for WASI 0.2 guests. `wit/lifecycle-0.3.wit` defines it for WASI
+//! 0.3 guests, which wait by calling an async function.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -18,7 +18,7 @@ use crate::wasi::interface::{Getter, Interface};
 const WASI2: &str = "coracle:pod/lifecycle@0.1.0";
 const WASI3: &str = "coracle:pod/lifecycle@0.3.0";
 
-/// The two versions have no state.
+/// Marker types, since neither version has any state.
 struct Wasi2;
 struct Wasi3;
 
@@ -41,7 +41,7 @@ struct Metadata {
     annotations: Vec<(String, String)>,
 }
 
-/// Ready once the container is asked to end.
+/// A pollable that becomes ready once the container is asked to stop.
 struct Termination(ContainerHandle);
 
 impl Pollable for Termination {
@@ -96,7 +96,7 @@ fn link_shared<S: 'static>(
     })
 }
 
-/// The same for guests of WASI 0.3, which do other things while they wait.
+/// Links the version for WASI 0.3 guests, which can do other work while they wait.
 fn link_concurrent(linker: &mut Linker<Guest>, caller: Getter<Wasi3>) -> wasmtime::Result<()> {
     let mut lifecycle = linker.instance(WASI3)?;
     link_shared(&mut lifecycle, caller)?;

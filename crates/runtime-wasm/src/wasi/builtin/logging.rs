@@ -1,4 +1,4 @@
-//! `wasi:logging/logging`: lines of the container's log, with their level and context.
+//! `wasi:logging/logging`, which writes lines to the container's log with their level and context.
 
 use std::fmt::Write as _;
 
@@ -8,11 +8,11 @@ use wasmtime::component::{ComponentType, Lift, Linker};
 use crate::container::guest::Guest;
 use crate::wasi::interface::{Getter, Interface};
 
-/// The longest message and context of a line, in bytes; a line of the log has 16 KiB.
+/// The maximum sizes of a line's message and context, in bytes. A log line holds 16 KiB.
 const MESSAGE_MAX: usize = 15 << 10;
 const CONTEXT_MAX: usize = 256;
 
-/// The proposal has no version of its own; bindings are made with either name.
+/// The proposal has no official version, and bindings exist under both names.
 const NAMES: [&str; 2] = ["wasi:logging/logging@0.1.0-draft", "wasi:logging/logging"];
 
 #[expect(dead_code, reason = "guests make them")]
@@ -34,7 +34,7 @@ enum Level {
     Critical,
 }
 
-/// The interface has no state.
+/// A marker type, since the interface has no state.
 struct Logging;
 
 pub(super) fn interface() -> Interface {
@@ -61,7 +61,7 @@ fn link(linker: &mut Linker<Guest>, caller: Getter<Logging>) -> wasmtime::Result
     Ok(())
 }
 
-/// `WARN database: connection lost`, always on one line.
+/// Formats a record as a single line, such as `WARN database: connection lost`.
 fn line(level: Level, context: &str, message: &str) -> String {
     let level = match level {
         Level::Trace => "TRACE",
@@ -81,8 +81,7 @@ fn line(level: Level, context: &str, message: &str) -> String {
     line
 }
 
-/// Appends a text as far as it fits; a control character, line ends among them, is written as its
-/// escape.
+/// Appends up to `max` bytes of `text`. Control characters, including newlines, are escaped.
 fn push(line: &mut String, text: &str, max: usize) {
     let end = line.len() + max;
     for character in text.chars() {

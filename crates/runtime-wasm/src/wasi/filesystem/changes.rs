@@ -1,7 +1,7 @@
-//! The calls that change a guest's disk usage, as all versions of WASI share them.
+//! The calls that change a guest's disk usage, shared by all WASI versions.
 //!
-//! The node carries these calls out itself, in the place of wasmtime, so that each one is counted
-//! and fails at a limit. All functions here wait for the disk.
+//! The node implements these calls instead of wasmtime, so that each one is counted and fails at a
+//! limit. Every function here blocks on disk I/O.
 
 use std::fs::File;
 use std::io;
@@ -14,16 +14,16 @@ use wasmtime_wasi::filesystem::{Descriptor, Dir};
 
 use crate::volume::{Access, Creation, Location, Mounts, Opening};
 
-/// What counts the changes through one descriptor.
+/// The meter that counts the changes made through one descriptor.
 #[derive(Clone, Debug)]
 pub(crate) enum Metered {
-    /// `None`: the mount is not counted.
+    /// `None` if the mount is not metered.
     Directory(Option<Meter>),
     File(FileMeter),
 }
 
 impl Metered {
-    /// For a descriptor that was just opened in the mount of `meter`.
+    /// Creates the meter for a descriptor that was just opened in the mount of `meter`.
     pub(super) fn new(descriptor: &Descriptor, meter: Option<Meter>) -> io::Result<Self> {
         Ok(match descriptor {
             Descriptor::Dir(_) => Self::Directory(meter),
@@ -31,7 +31,7 @@ impl Metered {
         })
     }
 
-    /// A path below this descriptor.
+    /// Returns a path relative to this descriptor, which must be a directory.
     pub(super) fn path(&self, descriptor: &Descriptor, path: String) -> io::Result<GuestPath> {
         match (self, descriptor) {
             (Self::Directory(meter), Descriptor::Dir(start)) => Ok(GuestPath {
@@ -43,7 +43,7 @@ impl Metered {
         }
     }
 
-    /// The means to write to this descriptor.
+    /// Returns a writer for this descriptor, which must be a writable file.
     pub(super) fn writer(&self, descriptor: &Descriptor) -> io::Result<Writer> {
         match (self, descriptor) {
             (_, Descriptor::File(file)) if file.perms.write_not_permitted() => {
@@ -66,7 +66,7 @@ pub(crate) struct Writer {
 }
 
 impl Writer {
-    /// For a file that was just opened at `location`.
+    /// Creates a writer for a file that was just opened at `location`.
     pub(crate) fn new(location: &Location, file: &Arc<File>) -> io::Result<Self> {
         Ok(Self {
             file: Arc::clone(file),
@@ -83,7 +83,7 @@ impl Writer {
         self.meter.set_len(&self.file, length)
     }
 
-    /// Consecutive writes from a position on.
+    /// Returns a cursor for sequential writes, starting at `position`.
     pub(crate) fn cursor(self, position: Position) -> Cursor {
         Cursor {
             writer: self,
@@ -112,7 +112,7 @@ impl io::Write for Cursor {
     }
 }
 
-/// A guest's path, with the directory in which it starts.
+/// A guest's path, with the directory that it is relative to.
 #[derive(Clone)]
 pub(super) struct GuestPath {
     start: Dir,
@@ -161,9 +161,9 @@ impl NameChange {
         match self {
             Self::CreateDirectory(at) => new(at)?.create_dir(),
             Self::Symlink { target, at } => new(at)?.symlink(Path::new(target)),
-            // wasmtime refuses this flag too.
+            // wasmtime rejects this flag too.
             Self::Link { follows: true, .. } => Err(io::ErrorKind::InvalidInput.into()),
-            // A path that ends with a slash names a directory, which no link can be.
+            // A trailing slash names a directory, and a hard link cannot be one.
             Self::Link { to, .. } if to.path.ends_with('/') => Err(io::ErrorKind::NotFound.into()),
             Self::Link { from, to, .. } => moved(from)?.hard_link(&new(to)?),
             Self::Rename { from, to } => moved(from)?.rename(&moved(to)?),
@@ -182,7 +182,7 @@ pub(super) struct OpenRequest {
     pub(super) truncates: bool,
     pub(super) wants_directory: bool,
     pub(super) reads: bool,
-    /// It has one of the flags for synchronous writes.
+    /// Whether any flag for synchronous writes is set.
     pub(super) syncs: bool,
 }
 
@@ -194,15 +194,16 @@ pub(super) struct OpenedFile {
 
 impl OpenRequest {
     pub(super) fn access(self) -> Access {
+        // As with `O_EXCL`, an exclusive open never follows a final symbolic link.
         Access::following(self.follows && !self.is_exclusive)
     }
 
-    /// Whether the call itself may change the disk usage. wasmtime opens the other paths.
+    /// Returns whether opening may itself change disk usage. If not, wasmtime handles the call.
     pub(super) fn changes_usage(self) -> bool {
         self.creates || self.truncates
     }
 
-    /// Creates or truncates a file. It refuses the same flags as wasmtime does.
+    /// Creates or truncates a file. This rejects the same flags as wasmtime.
     pub(super) fn open(self, path: &GuestPath, mounts: &Mounts) -> io::Result<OpenedFile> {
         if self.syncs {
             return Err(io::ErrorKind::Unsupported.into());

@@ -1,5 +1,5 @@
-//! The streams through which components write to files. Each write blocks its thread, as a
-//! component's other calls on files do.
+//! The streams through which components write to files. Each write blocks its thread, like a
+//! component's other file calls.
 
 use std::io::{self, Write as _};
 use std::pin::Pin;
@@ -19,15 +19,14 @@ use super::{Handle, wasi3_code, writer};
 use crate::container::guest::Guest;
 use crate::container::platform::Platform;
 
-/// The bytes that a stream takes at once, so that one write holds the lock of its volume only
-/// briefly.
+/// The maximum size of one write, which keeps it from holding its volume's lock for long.
 const WRITE_BYTES_MAX: usize = 1 << 20;
 
-/// A stream of WASI 0.2.
+/// A WASI 0.2 output stream.
 ///
-/// Unlike wasmtime's, it stays open after a failed write. wasi-libc keeps one stream for each
-/// descriptor, so a program could otherwise never write to that descriptor again, even after it has
-/// made room.
+/// Unlike wasmtime's, it stays open after a failed write. wasi-libc keeps one stream per
+/// descriptor, so otherwise a program could never write to that descriptor again, even after
+/// freeing space.
 pub(super) struct Wasi2Stream {
     pub(super) cursor: Cursor,
     pub(super) platform: Arc<Platform>,
@@ -36,7 +35,7 @@ pub(super) struct Wasi2Stream {
 impl OutputStream for Wasi2Stream {
     fn write(&mut self, bytes: Bytes) -> p2::StreamResult<()> {
         self.cursor.write_all(&bytes).map_err(|error| {
-            // Many guests never ask for the code of a stream's error.
+            // Log a disk limit now, because many guests never ask for a stream error's code.
             self.platform.report_disk_limit(&error);
             StreamError::LastOperationFailed(error.into())
         })
@@ -56,8 +55,8 @@ impl Pollable for Wasi2Stream {
     async fn ready(&mut self) {}
 }
 
-/// Writes a stream of WASI 0.3 to a file. The future has the result, once the stream has ended or a
-/// write has failed.
+/// Writes a WASI 0.3 stream to a file. The returned future resolves when the stream ends or a write
+/// fails.
 pub(super) fn write_wasi3_stream(
     mut store: StoreContextMut<'_, Guest>,
     file: &Handle,
@@ -82,7 +81,7 @@ pub(super) fn write_wasi3_stream(
     FutureReader::new(&mut store, result_of(failure, platform))
 }
 
-/// The stream drops its sender when it ends without a failure.
+/// Waits for a stream's result. A dropped sender means that the stream ended without an error.
 async fn result_of(
     failure: oneshot::Receiver<io::Error>,
     platform: Arc<Platform>,

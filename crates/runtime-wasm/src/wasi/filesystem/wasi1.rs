@@ -1,9 +1,9 @@
-//! The calls of WASI 0.1 that take a path.
+//! The WASI 0.1 calls that take a path.
 //!
-//! The node itself carries out those that change the disk usage, and wasmtime the others. wasmtime
-//! takes only a guest's descriptor and a path in a guest's memory. So a resolved call gets a
-//! temporary descriptor for its folder, and a small memory for its name and its results. A module
-//! beyond its pod's budget of descriptors gets `EMFILE`.
+//! The node implements the calls that change disk usage, and wasmtime implements the rest. wasmtime
+//! accepts only a guest's descriptor and a path in guest memory. A call whose path the node has
+//! resolved therefore gets a temporary descriptor for its directory, and a small scratch memory for
+//! its file name and results. A module that exceeds its pod's file descriptor budget gets `EMFILE`.
 
 pub(crate) mod descriptors;
 
@@ -27,12 +27,12 @@ use crate::container::guest::{Guest, PodGuest};
 use crate::volume::{Access, OPEN_ATTEMPTS_MAX, PATH_MAX};
 use crate::wasi::sockets::wasi1::{MODULE, enter, errno};
 
-/// The alignment of every value in a call's own memory.
+/// The alignment of every value in a call's scratch memory.
 const ALIGN: usize = 8;
 
 /// Links the functions of WASI 0.1 that take a path or write to a file.
 pub(crate) fn add_to_linker(linker: &mut Linker<Guest>) -> wasmtime::Result<()> {
-    // Links a function whose body has the guest and its memory under these names.
+    // Links a function, binding the guest and its memory to the given names in the body.
     macro_rules! link {
         ($name:ident($($argument:ident: $type:ty),*), |$guest:ident, $memory:ident| $body:expr) => {
             linker.func_wrap_async(MODULE, stringify!($name), |mut caller, ($($argument,)*): ($($type,)*)| {
@@ -71,8 +71,8 @@ pub(crate) fn add_to_linker(linker: &mut Linker<Guest>) -> wasmtime::Result<()> 
         }
     );
 
-    // Each row has a function and its change. `at` reads a path below a descriptor, and `text` any
-    // text.
+    // Each row maps a function to its change. `at` reads a path relative to a descriptor, and
+    // `text` reads any string.
     macro_rules! name_changes {
         ($at:ident, $text:ident; $($name:ident($($argument:ident: $type:ty),*) => $change:expr;)*) => {$(
             link!($name($($argument: $type),*), |guest, memory| {
@@ -98,7 +98,7 @@ pub(crate) fn add_to_linker(linker: &mut Linker<Guest>) -> wasmtime::Result<()> 
             NameChange::Symlink { target: text(target, target_len)?, at: at(fd, path, len)? };
     }
 
-    // Each row has a function, and the statements that give its arguments their resolved values.
+    // Each row has a function, and statements that shadow its arguments with their resolved values.
     macro_rules! by_path {
         ($call:ident; $($name:ident($($argument:ident: $type:ty),*) { $($resolve:tt)* })*) => {$(
             link!($name($($argument: $type),*), |guest, memory| {
@@ -147,7 +147,7 @@ fn read_text(memory: &GuestMemory<'_>, text: GuestPtr<str>) -> Result<String, Er
     Ok(memory.as_cow_str(text)?.into_owned())
 }
 
-/// The error that a guest gets.
+/// Converts an I/O error into the error that the guest receives.
 fn error_of(guest: &PodGuest, error: &io::Error) -> Error {
     wasi2_code(&guest.network.platform, error).into()
 }
@@ -191,7 +191,8 @@ impl OpenArguments {
     }
 }
 
-/// `path_open`, with the new descriptor in the module's table and in the pod's budget.
+/// Implements `path_open`, recording the new descriptor in the module's table and charging it to
+/// the pod's budget.
 async fn open(
     guest: &mut PodGuest,
     memory: &mut GuestMemory<'_>,
@@ -215,7 +216,8 @@ async fn open(
         .ok_or(Errno::Badf)?
         .clone();
     permit.keep_for(file_of(&descriptor));
-    // wasmtime has the descriptor by now, so the guest must not go on without its meter.
+    // wasmtime has already registered the descriptor, so trap rather than let the guest use it
+    // unmetered.
     let metered = Metered::new(&descriptor, meter).map_err(|error| Error::trap(error.into()))?;
     let appends = arguments.mode.contains(Fdflags::APPEND);
     guest.module_files.insert(
@@ -229,8 +231,8 @@ async fn open(
     Ok(fd)
 }
 
-/// The node creates or truncates the file. Only wasmtime can give it a descriptor's number, so
-/// wasmtime then opens it again.
+/// Creates or truncates a file, then has wasmtime open it again, because only wasmtime can assign a
+/// descriptor number.
 async fn create_and_open(
     guest: &mut PodGuest,
     memory: &mut GuestMemory<'_>,
@@ -254,7 +256,7 @@ async fn create_and_open(
         let created = spawn_blocking(move || request.open(&own, &mounts).map(drop)).await;
         created.map_err(|error| error_of(guest, &error))?;
         match open_existing(guest, memory, existing, path).await {
-            // Another guest has removed the file in between.
+            // Another guest removed the file between the two steps, so try again.
             Err(error) if error.downcast_ref() == Some(&Errno::Noent) => {}
             opened => return opened,
         }
@@ -307,16 +309,18 @@ async fn open_existing(
             .await
     };
     let opened = opening.await;
+    // Finish before checking the result, so that the temporary descriptors are closed on failure
+    // too.
     let meter = call.meter.take();
     call.finish().await.map_err(Error::trap)?;
     Ok((opened?, meter))
 }
 
-/// A call whose path the container's mounts resolve.
+/// A call whose path is resolved through the container's mounts.
 struct Call<'a, 'memory> {
     guest: &'a mut PodGuest,
     memory: &'a mut GuestMemory<'memory>,
-    /// The meter of the mount that the path has led to.
+    /// The meter of the mount that contains the path.
     meter: Option<Meter>,
     own: OwnMemory,
     /// The temporary descriptors. The weak reference keeps [`just_opened`] from finding one again.
@@ -325,7 +329,7 @@ struct Call<'a, 'memory> {
     buffers: Vec<(GuestPtr<[u8]>, u32)>,
 }
 
-/// The memory in which wasmtime finds a call's arguments.
+/// Scratch memory from which wasmtime reads a call's arguments.
 struct OwnMemory {
     bytes: Vec<u8>,
     used: usize,
@@ -349,7 +353,7 @@ impl OwnMemory {
 
 impl<'a, 'memory> Call<'a, 'memory> {
     fn new(guest: &'a mut PodGuest, memory: &'a mut GuestMemory<'memory>) -> Self {
-        // A call has a path, the target of a link, and a few small values.
+        // Leave room for a path, a link target and a few small values.
         let own = OwnMemory {
             bytes: vec![0; 3 * PATH_MAX],
             used: 0,
@@ -364,7 +368,7 @@ impl<'a, 'memory> Call<'a, 'memory> {
         }
     }
 
-    /// The descriptor, the address and the length that stand for a guest's path.
+    /// Resolves a guest's path, and returns the descriptor, address and length to use in its place.
     async fn resolve(
         &mut self,
         fd: i32,
@@ -377,7 +381,7 @@ impl<'a, 'memory> Call<'a, 'memory> {
         self.resolve_path(fd, path, access).await
     }
 
-    /// The same for a path that was read already.
+    /// Like [`Self::resolve`], for a path that has already been read from the guest.
     async fn resolve_path(
         &mut self,
         fd: i32,
@@ -389,6 +393,8 @@ impl<'a, 'memory> Call<'a, 'memory> {
             spawn_blocking(move || for_wasmtime(path.locate(&mounts, access)?, false)).await;
         let found = found.map_err(|error| error_of(self.guest, &error))?;
         self.meter = found.meter;
+        // Get a descriptor number by opening `.`, then swap the resolved directory into its table
+        // entry.
         let here = GuestPtr::new((self.own.put(b".")?, 1));
         let none = Rights::empty();
         let mut own = self.own.memory();
@@ -415,7 +421,8 @@ impl<'a, 'memory> Call<'a, 'memory> {
         ))
     }
 
-    /// The address of a copy of a guest's buffer. The guest gets the copy's contents at the end.
+    /// Copies a guest's buffer into scratch memory, and returns its address there. `finish` copies
+    /// it back.
     fn buffer(&mut self, at: i32, len: u32) -> Result<i32, Error> {
         let buffer = GuestPtr::new((at as u32, short(len)?));
         let copy = self.own.put(&self.memory.to_vec(buffer)?)?;

@@ -1,4 +1,4 @@
-//! Which imports are missing, and the words for them.
+//! Tests for detecting and explaining missing imports.
 
 use super::*;
 

@@ -23,9 +23,9 @@ pub(super) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
-/// The way in.
+/// The read half of a connection.
 pub(crate) struct Reader {
-    /// `None`: nothing more is read.
+    /// `None` once reading has finished.
     half: Option<ReadHalf<Box<dyn Stream>>>,
     /// The bytes that a readiness check has read ahead.
     ahead: Bytes,
@@ -33,10 +33,10 @@ pub(crate) struct Reader {
     _held: Arc<Held>,
 }
 
-/// The way out.
+/// The write half of a connection.
 pub(crate) struct Writer {
     state: Writing,
-    /// A write has gone to a peer that had closed.
+    /// Whether a write to a closed peer has already been reported as successful.
     has_lost_bytes: bool,
     io: Spawner,
     held: Arc<Held>,
@@ -48,12 +48,12 @@ enum Writing {
     Idle(Out),
     /// A task is sending the rest of the guest's last write.
     Busy(JoinHandle<io::Result<Out>>),
-    /// Nothing more is written.
+    /// The write half has been shut down.
     Closed,
     Broken,
 }
 
-/// Both ways of a connection; its memory is released when both are gone.
+/// Splits a connection into its halves. Its memory is released once both are dropped.
 pub(super) fn split(stream: Box<dyn Stream>, held: Held, io: &Spawner) -> (Reader, Writer) {
     let (from, to) = tokio::io::split(stream);
     let held = Arc::new(held);
@@ -75,7 +75,7 @@ pub(super) fn split(stream: Box<dyn Stream>, held: Held, io: &Spawner) -> (Reade
 }
 
 impl Reader {
-    /// Ready when there is something to read, or the end.
+    /// Ready when there is data to read, or the stream has ended.
     pub(crate) fn poll_fill(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if !self.ahead.is_empty() {
             return Poll::Ready(());
@@ -101,7 +101,7 @@ impl Reader {
         Poll::Ready(())
     }
 
-    /// Takes at most `max` bytes; an empty result is the end.
+    /// Takes at most `max` bytes. An empty result means EOF.
     pub(crate) fn poll_take(
         &mut self,
         cx: &mut Context<'_>,
@@ -114,7 +114,7 @@ impl Reader {
         Poll::Ready(Ok(self.ahead.split_to(max.min(self.ahead.len()))))
     }
 
-    /// Reads no more.
+    /// Shuts down the read half, discarding any buffered data.
     pub(crate) fn shut(&mut self) {
         self.half = None;
         self.ahead = Bytes::new();
@@ -123,7 +123,7 @@ impl Reader {
 }
 
 impl Writer {
-    /// Ready when something may be written, or nothing ever again.
+    /// Ready when a write is possible, or will never be again.
     pub(crate) fn poll_idle(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Fault>> {
         if let Writing::Busy(task) = &mut self.state {
             self.state = match ready!(Pin::new(task).poll(cx)) {
@@ -138,7 +138,8 @@ impl Writer {
         })
     }
 
-    /// The most that may be written now; 0: wait until it is idle.
+    /// Returns how many bytes may be written now. 0 means that the previous write is still in
+    /// progress.
     pub(crate) fn room(&mut self) -> Result<usize, Fault> {
         match self.poll_idle(&mut Context::from_waker(std::task::Waker::noop())) {
             Poll::Pending => Ok(0),
@@ -187,7 +188,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Writes as much as is taken at once.
+    /// Writes as many bytes as the stream accepts immediately.
     pub(crate) fn poll_write(
         &mut self,
         cx: &mut Context<'_>,
@@ -212,7 +213,7 @@ impl Writer {
         }
     }
 
-    /// Writes no more: the other side reads the end after the written bytes.
+    /// Shuts down the write half. The peer reads EOF after the bytes already written.
     pub(crate) fn shut(&mut self) {
         let state = std::mem::replace(&mut self.state, Writing::Closed);
         let held = Arc::clone(&self.held);
@@ -232,7 +233,7 @@ impl Writer {
     }
 }
 
-/// Gives the last write time to drain, then ends the connection.
+/// Gives the last write time to drain, then closes the connection.
 impl Drop for Writer {
     fn drop(&mut self) {
         if matches!(self.state, Writing::Busy(_)) {
@@ -241,8 +242,11 @@ impl Drop for Writer {
     }
 }
 
-/// Whether a failed write counts as a success. TCP learns of a closed peer only from the answer to
-/// a write, and programs rely on that. An error of the operating system comes after such a write.
+/// Returns whether a failed write should be reported as a success.
+///
+/// With real TCP, the first write to a closed peer succeeds, because only the reply reveals the
+/// close, and programs rely on that. An OS error already comes after such a write, so it is always
+/// reported.
 fn is_first_loss(has_lost_bytes: &mut bool, error: &io::Error) -> bool {
     error.raw_os_error().is_none() && !std::mem::replace(has_lost_bytes, true)
 }

@@ -1,4 +1,4 @@
-//! Names, as the node's resolver knows them.
+//! DNS lookups through the node's resolver.
 
 use std::net::IpAddr;
 use std::pin::Pin;
@@ -13,14 +13,13 @@ use super::GuestNetwork;
 /// The longest name, in bytes.
 const NAME_MAX: usize = 253;
 
-/// Why a name has no addresses.
+/// Why a lookup failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LookupFault {
-    /// The name is invalid.
     InvalidName,
-    /// The pod looks up as many as it may.
+    /// The pod has reached its limit of sockets or file descriptors.
     TooMany,
-    /// The pod's allowed hosts lack the name.
+    /// The name is not among the pod's allowed hosts.
     Denied,
     /// The name has no address.
     Unresolvable,
@@ -40,7 +39,7 @@ enum State {
 }
 
 impl Lookup {
-    /// Begins to look a name up; an address stands for itself.
+    /// Starts looking up a name. An IP address resolves to itself.
     pub(crate) fn new(net: &GuestNetwork, name: &str) -> Result<Self, LookupFault> {
         let name = name.trim();
         if name.is_empty()
@@ -55,7 +54,7 @@ impl Lookup {
         } else if !net.platform.hosts.allows_lookup(name) {
             return Err(LookupFault::Denied);
         } else {
-            // The node may ask its own resolver over a socket.
+            // Reserve a descriptor, because the node may query its resolver over a socket.
             let descriptor = net.pod.files.acquire().map_err(|_| LookupFault::TooMany)?;
             let resolving = net.host.resolve(&net.uid, name);
             let platform = Arc::clone(&net.platform);
@@ -63,6 +62,8 @@ impl Lookup {
             State::Asking(net.io.spawn(async move {
                 let _descriptor = descriptor;
                 let addresses = resolving.await.map_err(|_| LookupFault::Unresolvable)?;
+                // Record the result, so that the filter later allows sockets to these addresses by
+                // name.
                 platform.hosts.note_lookup(&name, &addresses);
                 Ok(addresses)
             }))
@@ -73,7 +74,7 @@ impl Lookup {
         })
     }
 
-    /// Ready when the answer is there.
+    /// Ready when the lookup has finished.
     pub(crate) fn poll_found(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if let State::Asking(task) = &mut self.state {
             let answered =
@@ -83,7 +84,7 @@ impl Lookup {
         Poll::Ready(())
     }
 
-    /// The next address.
+    /// Polls for the next address.
     pub(crate) fn poll_next(
         &mut self,
         cx: &mut Context<'_>,

@@ -1,4 +1,4 @@
-//! Sockets for streams: bound, listening, connecting, connected.
+//! TCP sockets and their states: bound, listening, connecting and connected.
 
 use std::net::SocketAddr;
 use std::pin::Pin;
@@ -21,22 +21,22 @@ use crate::memory::{Held, MemoryAccount};
 use crate::network::pipe::Inside;
 use crate::network::{Claim, Holder, Side, sides};
 
-/// The most connections that wait to be accepted; as many as a guest gets that asks for no number,
-/// which is the standard library's.
+/// The maximum number of connections waiting to be accepted. It is also the default backlog, and
+/// matches that of Rust's standard library.
 const BACKLOG_MAX: usize = 128;
-/// How long a connection waits for room in the backlog. A slow guest makes room sooner. If the
-/// guest hangs, the refused client tries the next endpoint.
+/// How long a connection waits for room in the backlog. A guest that is merely slow makes room
+/// sooner than this. If the guest hangs, the refused client tries the next endpoint.
 const PLACE_WAIT: Duration = Duration::from_secs(1);
 
-/// Where connections to a bound socket arrive.
+/// The entry point for connections to a bound socket.
 #[derive(Debug)]
 pub(crate) struct Arrivals {
-    /// Set while it listens.
+    /// Set while the socket accepts connections.
     queue: Mutex<Option<mpsc::Sender<Arrived>>>,
     memory: Arc<MemoryAccount>,
 }
 
-/// A connection that waits to be accepted.
+/// A connection that is waiting to be accepted.
 #[derive(Debug)]
 struct Arrived {
     stream: DuplexStream,
@@ -46,15 +46,15 @@ struct Arrived {
 }
 
 impl Arrivals {
-    /// Begins to queue connections.
+    /// Starts queuing connections.
     fn open(&self, backlog: usize) -> Backlog {
         let (sender, queue) = mpsc::channel(backlog);
         *self.queue.lock().unwrap_or_else(PoisonError::into_inner) = Some(sender);
         Arc::new(Mutex::new(queue))
     }
 
-    /// Queues a connection, and waits briefly if the backlog is full. `None`: the listener is gone,
-    /// or has no room or memory.
+    /// Queues a connection, waiting briefly if the backlog is full. Returns `None` if the listener
+    /// is gone, or has no room or memory.
     pub(crate) fn connect(
         &self,
         at: SocketAddr,
@@ -75,6 +75,8 @@ impl Arrivals {
                     .ok()?,
                 Err(TrySendError::Closed(_)) => return None,
             };
+            // Charge memory only after getting a place, so that waiting clients cost the container
+            // nothing.
             let held = memory.hold(ACCEPTED_BYTES).ok()?;
             let (theirs, stream) = tokio::io::duplex(BUFFER);
             place.send(Arrived {
@@ -88,10 +90,10 @@ impl Arrivals {
     }
 }
 
-/// The connections that wait for a listener.
+/// The connections that are waiting to be accepted.
 type Backlog = Arc<Mutex<mpsc::Receiver<Arrived>>>;
 
-/// The queue of a socket that listens.
+/// The accept queue of a listening socket.
 #[derive(Debug)]
 pub(crate) struct Accepting {
     net: GuestNetwork,
@@ -119,7 +121,7 @@ impl Accepting {
         Poll::Ready(())
     }
 
-    /// The next connection. One for which there is no socket left stays in the queue.
+    /// Accepts the next connection. If the pod is at its socket limit, the connection stays queued.
     pub(crate) fn poll_accept(&mut self, cx: &mut Context<'_>) -> Poll<Result<TcpSocket, Fault>> {
         ready!(self.poll_arrived(cx));
         let Some(permit) = self.net.pod.socket() else {
@@ -150,20 +152,20 @@ impl Accepting {
         )))
     }
 
-    /// Turns the next connection away.
+    /// Rejects the next connection.
     pub(crate) fn refuse(&mut self) {
         self.ahead = None;
     }
 }
 
-/// Options that the runtime only stores. The virtual network loses nothing, so it needs no
-/// keepalive or hop count.
+/// Socket options that are stored but have no effect. The virtual network is lossless, so it needs
+/// no keepalive or hop limit.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Options {
     pub(crate) keep_alive: bool,
-    /// Nanoseconds.
+    /// The keepalive idle time, in nanoseconds.
     pub(crate) idle: u64,
-    /// Nanoseconds.
+    /// The keepalive interval, in nanoseconds.
     pub(crate) interval: u64,
     pub(crate) count: u32,
     pub(crate) hops: u8,
@@ -172,7 +174,7 @@ pub(crate) struct Options {
 }
 
 impl Default for Options {
-    /// Linux' defaults.
+    /// The keepalive and hop limit defaults match Linux's.
     fn default() -> Self {
         let second = 1_000_000_000;
         let receive_buffer = BUFFER as u64;
@@ -191,7 +193,7 @@ impl Default for Options {
     }
 }
 
-/// A socket for a stream.
+/// A guest's TCP socket.
 pub(crate) struct TcpSocket {
     net: GuestNetwork,
     pub(crate) family: Family,
@@ -204,23 +206,23 @@ pub(crate) struct TcpSocket {
 enum State {
     New,
     Bound(Bound),
-    /// The socket shares the backlog, because it still listens after a WASI 0.3 guest has dropped
-    /// the stream of connections.
+    /// The socket holds a reference to the backlog, because it keeps listening even after a WASI
+    /// 0.3 guest drops the stream of connections.
     Listening {
         bound: Bound,
         _backlog: Backlog,
     },
     Connecting(Connecting),
     Connected(Connected),
-    /// A connection was not to be had.
+    /// The connection attempt failed.
     Failed(Fault),
 }
 
 struct Bound {
     at: SocketAddr,
     arrivals: Arc<Arrivals>,
-    /// The connections from before `listen`. In a shared sandbox the kernel accepts clients from
-    /// `bind` on.
+    /// Connections that arrived before `listen`. In a shared sandbox, the kernel starts accepting
+    /// clients at `bind`.
     early: Option<Backlog>,
     claim: Claim,
 }
@@ -242,7 +244,7 @@ impl Drop for Connecting {
 struct Connected {
     at: SocketAddr,
     peer: SocketAddr,
-    /// Both until they are taken.
+    /// Each half is present until the guest takes it.
     reader: Option<Reader>,
     writer: Option<Writer>,
     _claim: Option<Claim>,
@@ -295,7 +297,7 @@ impl TcpSocket {
         Ok(())
     }
 
-    /// Binds a socket that is to listen and has no port yet to any.
+    /// Binds to a free port, for a socket that listens without having been bound.
     pub(crate) fn bind_anywhere(&mut self) -> Result<(), Fault> {
         let any: std::net::IpAddr = match self.family {
             Family::V4 => std::net::Ipv4Addr::UNSPECIFIED.into(),
@@ -312,7 +314,7 @@ impl TcpSocket {
         matches!(self.state, State::Listening { .. })
     }
 
-    /// How many connections may wait; a hint, as for any socket.
+    /// Sets how many connections may wait. As on any system, this is only a hint.
     pub(crate) fn set_backlog(&mut self, wanted: u64) -> Result<(), Fault> {
         if wanted == 0 {
             return Err(Fault::InvalidArgument);
@@ -330,7 +332,7 @@ impl TcpSocket {
         }
     }
 
-    /// Begins to take connections.
+    /// Starts accepting connections.
     pub(crate) fn listen(&mut self) -> Result<Accepting, Fault> {
         match std::mem::replace(&mut self.state, State::New) {
             State::Bound(mut bound) => {
@@ -338,6 +340,8 @@ impl TcpSocket {
                     .early
                     .take()
                     .unwrap_or_else(|| bound.arrivals.open(self.backlog));
+                // A listener on loopback is unreachable for clients, so it does not make the
+                // container ready.
                 if !bound.at.ip().is_loopback() {
                     self.net.platform.listens_on(bound.at.port());
                 }
@@ -359,7 +363,7 @@ impl TcpSocket {
         }
     }
 
-    /// Begins to connect.
+    /// Starts connecting.
     pub(crate) fn start_connect(&mut self, to: SocketAddr) -> Result<(), Fault> {
         if !matches!(self.state, State::New | State::Bound(_)) {
             return Err(Fault::InvalidState);
@@ -368,12 +372,15 @@ impl TcpSocket {
             return Err(Fault::InvalidArgument);
         }
         let hosts = &self.net.platform.hosts;
+        // The router is always consulted, but the pod's allowed hosts apply only to addresses
+        // outside the pod.
         if !hosts.router_allows(to, |host, port| SocketUse::Tcp(host, port))
             || (self.net.pod.side(to.ip()).is_none() && !hosts.allows_socket(to))
         {
             return Err(Fault::Denied);
         }
-        // More than the container may have: that ends the guest, before anything is opened.
+        // Charge the buffers before opening anything. Exceeding the memory limit here terminates
+        // the guest.
         let held = self.net.memory.hold(CONNECTION_BYTES)?;
         let (port, claim) = match std::mem::replace(&mut self.state, State::New) {
             State::Bound(bound) => (bound.claim.port, Some(bound.claim)),
@@ -424,7 +431,7 @@ impl TcpSocket {
         )
     }
 
-    /// Ready when it is connected, or not to be.
+    /// Ready once the connection attempt has succeeded or failed.
     pub(crate) fn poll_connected(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Fault>> {
         let connecting = match &mut self.state {
             State::Connecting(connecting) => connecting,
@@ -465,7 +472,7 @@ impl TcpSocket {
         Poll::Ready(result)
     }
 
-    /// The connection's way in, once.
+    /// Takes the read half. This succeeds only once.
     pub(crate) fn take_reader(&mut self) -> Result<Reader, Fault> {
         match &mut self.state {
             State::Connected(connected) => connected.reader.take().ok_or(Fault::InvalidState),
@@ -473,7 +480,7 @@ impl TcpSocket {
         }
     }
 
-    /// Its way out, once.
+    /// Takes the write half. This succeeds only once.
     pub(crate) fn take_writer(&mut self) -> Result<Writer, Fault> {
         match &mut self.state {
             State::Connected(connected) => connected.writer.take().ok_or(Fault::InvalidState),

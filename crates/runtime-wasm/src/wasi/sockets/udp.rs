@@ -1,5 +1,5 @@
-//! UDP sockets. Within a pod a datagram moves from queue to queue. For any other peer a socket has
-//! a flow, which is a stream of framed datagrams. An idle flow ends.
+//! UDP sockets. Within a pod, a datagram goes straight into the receiver's queue. For any other
+//! peer, the socket opens a *flow*: a stream of length-prefixed datagrams that closes when idle.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -20,13 +20,13 @@ use crate::network::{Claim, Holder, Side, sides};
 
 /// The largest datagram: 64 KiB minus the IP and UDP headers.
 const DATAGRAM_MAX: usize = 65_507;
-/// Datagrams that wait in a queue; more are lost.
+/// The capacity of a datagram queue. Further datagrams are dropped.
 const WAITING_MAX: usize = 64;
-/// The most concurrent peers of a socket. Datagrams of further peers are dropped.
+/// The maximum number of concurrent peers per socket. Datagrams for further peers are dropped.
 const FLOWS_MAX: usize = 1_024;
-/// Bytes in flight each way of a flow.
+/// The number of bytes buffered in each direction of a flow.
 const FLOW_BUFFER: usize = 8 << 10;
-/// A flow ends after this idle time, like a UDP stream in Linux's connection tracking.
+/// A flow closes after this idle time, like a UDP stream in Linux's connection tracking.
 const IDLE_MAX: Duration = Duration::from_mins(2);
 
 /// A queued datagram, with its charge on the container's memory.
@@ -37,7 +37,7 @@ struct Datagram {
     _held: Held,
 }
 
-/// A bound socket, as the network knows it.
+/// The network's side of a bound UDP socket.
 #[derive(Debug)]
 pub(crate) struct Mailbox {
     net: GuestNetwork,
@@ -49,7 +49,7 @@ pub(crate) struct Mailbox {
 #[derive(Debug, Default)]
 struct Flows {
     by_peer: BTreeMap<SocketAddr, (u64, mpsc::Sender<Datagram>)>,
-    /// How many there have been.
+    /// The number of flows opened so far, which gives each one a unique ID.
     count: u64,
     closed: bool,
 }
@@ -90,7 +90,7 @@ impl Mailbox {
         }
     }
 
-    /// A flow for a new peer of this socket; `None`: there are too many.
+    /// Opens a flow for a new incoming peer. Returns `None` if a limit has been reached.
     pub(crate) fn attach(&self, from: SocketAddr) -> Option<ByteStream> {
         let (theirs, ours) = tokio::io::duplex(FLOW_BUFFER);
         let held = self.net.memory.hold(2 * FLOW_BUFFER).ok()?;
@@ -119,6 +119,7 @@ impl Mailbox {
 
     fn end(&self, peer: SocketAddr, number: u64) {
         let mut flows = self.flows();
+        // A newer flow to the same peer may have replaced this one, and must not be removed.
         if flows
             .by_peer
             .get(&peer)
@@ -128,7 +129,7 @@ impl Mailbox {
         }
     }
 
-    /// Sends a datagram to a peer outside of the pod.
+    /// Sends a datagram to a peer outside the pod.
     fn send_out(&self, bytes: Bytes, to: SocketAddr, port: u16) {
         let Some(mut datagram) = self.datagram(bytes, to) else {
             return;
@@ -140,11 +141,13 @@ impl Mailbox {
             .map(|(_, sender)| sender.clone());
         if let Some(flow) = flow {
             match flow.try_send(datagram) {
+                // The flow has just closed, so open a new one below.
                 Err(mpsc::error::TrySendError::Closed(back)) => datagram = back,
                 Ok(()) | Err(mpsc::error::TrySendError::Full(_)) => return,
             }
         }
-        // An answer to a client has its flow already, and needs no permission.
+        // Only new flows are checked. A reply to a client already has a flow, and needs no
+        // permission.
         if !self.net.platform.hosts.allows_socket(to) {
             return;
         }
@@ -157,6 +160,7 @@ impl Mailbox {
         let Some(mailbox) = self.itself.upgrade() else {
             return;
         };
+        // Queue the datagram now, so that it is sent once the dial completes.
         if let Some((_, sender)) = self.flows().by_peer.get(&to) {
             let _ = sender.try_send(datagram);
         }
@@ -175,7 +179,7 @@ impl Mailbox {
         });
     }
 
-    /// Carries datagrams both ways until one end is gone or both are silent.
+    /// Relays datagrams in both directions, until either end closes or the flow is idle.
     async fn carry(
         &self,
         peer: SocketAddr,
@@ -211,7 +215,7 @@ impl Mailbox {
         }
     }
 
-    /// The socket is gone: so are its flows.
+    /// Closes all flows, because the socket is gone.
     fn close(&self) {
         let mut flows = self.flows();
         flows.closed = true;
@@ -261,7 +265,7 @@ impl Inbox {
         }
     }
 
-    /// The next datagram, and its sender.
+    /// Receives the next datagram, with its sender's address.
     pub(crate) fn poll_receive(
         &mut self,
         cx: &mut Context<'_>,
@@ -275,7 +279,7 @@ impl Inbox {
     }
 }
 
-/// A socket for datagrams.
+/// A guest's UDP socket.
 pub(crate) struct UdpSocket {
     net: GuestNetwork,
     pub(crate) family: Family,
@@ -293,7 +297,7 @@ struct Bound {
     inbox: Arc<Mutex<Inbox>>,
 }
 
-/// A port that datagrams are sent from. It closes with its last handle.
+/// A bound port from which datagrams can be sent. It is released with its last handle.
 #[derive(Clone, Debug)]
 pub(crate) struct Port(Arc<Claimed>);
 
@@ -318,8 +322,8 @@ impl Port {
             mailbox,
             family,
         } = &*self.0;
-        // A socket at `[::]` sees its IPv4 clients as mapped addresses, and must be able to answer
-        // them.
+        // Mapped addresses are allowed here: a socket bound to `[::]` sees its IPv4 clients that
+        // way, and must be able to reply to them.
         if !is_remote(to) || !family.has(to.ip()) {
             return Err(Fault::InvalidArgument);
         }
@@ -345,7 +349,7 @@ impl Port {
                     SocketAddr::new(net.pod.address_at(side, to.is_ipv6()), claim.port),
                 );
             }
-            // No socket has that port.
+            // No socket in the pod has that port, so drop the datagram.
             None if side.is_some() && !net.pod.is_shared => {}
             None => mailbox.send_out(bytes, to, claim.port),
         }
@@ -402,7 +406,7 @@ impl UdpSocket {
         Ok(())
     }
 
-    /// Takes any port if it has none.
+    /// Binds to a free port, unless the socket is already bound.
     pub(crate) fn bind_anywhere(&mut self) -> Result<(), Fault> {
         if self.bound.is_some() {
             return Ok(());
@@ -414,7 +418,7 @@ impl UdpSocket {
         self.bind((any, 0).into())
     }
 
-    /// Talks to one peer only from now on, or to any peer.
+    /// Restricts the socket to one peer, or lifts the restriction if `remote` is `None`.
     pub(crate) fn connect(&mut self, remote: Option<SocketAddr>) -> Result<(), Fault> {
         if let Some(remote) = remote
             && (!is_remote(remote) || !self.family.admits(remote.ip()))
@@ -425,7 +429,6 @@ impl UdpSocket {
         Ok(())
     }
 
-    /// The port that it sends from.
     pub(crate) fn port(&self) -> Result<Port, Fault> {
         self.bound
             .as_ref()
@@ -443,7 +446,7 @@ impl UdpSocket {
 
     pub(crate) fn local_address(&self) -> Result<SocketAddr, Fault> {
         let bound = self.bound.as_ref().ok_or(Fault::InvalidState)?;
-        // A connected socket has the address that the peer sees.
+        // A connected socket reports the address that its peer sees.
         let ip = match self.remote.map(|remote| remote.ip()) {
             Some(remote) if bound.at.ip().is_unspecified() => {
                 let side = self.net.pod.side(remote).unwrap_or(Side::Own);
@@ -454,7 +457,7 @@ impl UdpSocket {
         Ok(self.family.show(SocketAddr::new(ip, bound.at.port())))
     }
 
-    /// The one peer, as the guest named it.
+    /// Returns the connected peer's address, as the guest gave it.
     pub(crate) fn remote(&self) -> Option<SocketAddr> {
         self.remote
     }

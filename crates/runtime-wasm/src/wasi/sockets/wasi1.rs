@@ -1,9 +1,9 @@
-//! Listening sockets for core modules, so that the stock toolchains of Go, C and zig can build
+//! Listening sockets for core modules, so that the stock Go, C and Zig toolchains can build
 //! servers.
 //!
-//! WASI 0.1 can accept connections but cannot bind: the host has to supply the listener. Here the
-//! descriptor `100000 + PORT` is a TCP listener at that port of the pod. It opens at its first use.
-//! Calls about lower descriptors go to `filesystem/wasi1.rs` or to wasmtime.
+//! WASI 0.1 can accept connections but cannot bind, so the host has to supply the listener. Here,
+//! descriptor `100000 + PORT` is a TCP listener on that port of the pod, opened on first use. Calls
+//! on lower descriptors go to `filesystem/wasi1.rs` or to wasmtime.
 
 mod descriptors;
 
@@ -27,7 +27,7 @@ use crate::wasi::filesystem::wasi1::descriptors as files;
 
 /// The module that guests import WASI 0.1 from.
 pub(crate) const MODULE: &str = "wasi_snapshot_preview1";
-/// The most subscriptions of one wait that includes sockets.
+/// The maximum number of subscriptions in a `poll_oneoff` call that includes sockets.
 const SUBSCRIPTIONS_MAX: u32 = 16_384;
 
 /// Links the functions of WASI 0.1 that apply to sockets.
@@ -93,7 +93,7 @@ pub(crate) fn add_to_linker(linker: &mut Linker<Guest>) -> wasmtime::Result<()> 
     Ok(())
 }
 
-/// The memory and the state of a calling guest, prepared as wasmtime's own functions expect them.
+/// Returns the calling guest's memory and state, prepared as wasmtime's own functions expect.
 pub(crate) fn enter<'a>(
     caller: &'a mut Caller<'_, Guest>,
     export: Option<&'a Extern>,
@@ -112,7 +112,7 @@ pub(crate) fn enter<'a>(
     }
 }
 
-/// The number that a call returns, or the trap that ends the guest.
+/// Converts a result into the errno that a call returns, or into a trap.
 pub(crate) fn errno(result: Result<(), Error>) -> wasmtime::Result<i32> {
     result
         .map_or_else(Error::downcast, |()| Ok(Errno::Success))
@@ -128,8 +128,8 @@ fn socket_of(subscription: &Subscription) -> Option<(u32, Eventtype)> {
     is_socket(fd).then_some((fd, kind))
 }
 
-/// The subscriptions of a wait that includes a socket. `None` leaves the call to wasmtime, and a
-/// plain sleep allocates nothing here.
+/// Reads a call's subscriptions if any of them is for a socket. Otherwise returns `None`, which
+/// leaves the call to wasmtime, so a plain sleep allocates nothing here.
 fn with_sockets(
     memory: &GuestMemory<'_>,
     first: GuestPtr<Subscription>,
@@ -186,8 +186,8 @@ async fn wait(guest: &mut Guest, subscriptions: Vec<Subscription>) -> Result<Vec
     .await
 }
 
-/// wasmtime reads subscriptions from a guest's memory only, so it gets a small memory that holds
-/// its part of them.
+/// Waits for the non-socket subscriptions. wasmtime reads subscriptions only from guest memory, so
+/// they are copied into a small scratch memory.
 async fn wait_in_wasmtime(
     wasi: &mut wasmtime_wasi::p1::WasiP1Ctx,
     wanted: Vec<Subscription>,

@@ -1,5 +1,5 @@
-//! `wasi:sockets` 0.2. Handles of guests name resources of ours. The types in wasmtime's bindings
-//! only tell kinds of handles apart, and no socket of the operating system is behind them.
+//! `wasi:sockets` 0.2. A guest's handles refer to this crate's own resources. The types in
+//! wasmtime's bindings only distinguish the kinds of handle, and no OS socket is behind them.
 
 mod streams;
 mod tcp;
@@ -36,7 +36,7 @@ impl network::Host for Sockets<'_> {
         error.downcast()
     }
 
-    /// Streams of sockets fail with a code of ours, or not in a way that has a code.
+    /// A socket stream's error has a code only if it is a [`Fault`].
     fn network_error_code(
         &mut self,
         error: Resource<wasmtime::Error>,
@@ -96,7 +96,7 @@ fn family_of(family: Family) -> IpAddressFamily {
     }
 }
 
-/// The same where the guest gives the handle back.
+/// Casts an owned handle that the guest gives back to this crate's resource type.
 fn taken<Theirs, Ours>(handle: &Resource<Theirs>) -> Resource<Ours>
 where
     Theirs: 'static,
@@ -105,7 +105,7 @@ where
     Resource::new_own(handle.rep())
 }
 
-/// Our resource as a handle of the bindings.
+/// Casts one of this crate's resources to the bindings' handle type.
 fn handle<Ours, Theirs>(own: &Resource<Ours>) -> Resource<Theirs>
 where
     Theirs: 'static,
@@ -114,7 +114,7 @@ where
     Resource::new_own(own.rep())
 }
 
-/// Polls once. The guest asks again after a pending result.
+/// Polls once without registering a waker. If the result is pending, the guest will ask again.
 fn now<T>(poll: impl FnOnce(&mut Context<'_>) -> Poll<T>) -> Poll<T> {
     poll(&mut Context::from_waker(Waker::noop()))
 }
@@ -166,7 +166,7 @@ fn lookup_code(fault: LookupFault) -> ErrorCode {
     }
 }
 
-/// A future of something that can be waited for, as the trait of pollables has it.
+/// The future type that [`Pollable::ready`] returns.
 type Waiting<'a> = Pin<Box<dyn Future<Output = ()> + Send + 'a>>;
 
 impl Pollable for Lookup {

@@ -1,4 +1,4 @@
-//! `wasi:sockets` 0.3, on the same resources of ours as 0.2.
+//! `wasi:sockets` 0.3, built on the same resources as 0.2.
 
 mod tcp;
 mod udp;
@@ -103,7 +103,7 @@ fn lookup_code(fault: LookupFault) -> LookupCode {
     }
 }
 
-/// The same where the handle is given to the guest, or given back.
+/// Casts an owned handle between the bindings' resource type and this crate's.
 fn whole<From, To>(handle: &Resource<From>) -> Resource<To>
 where
     From: 'static,

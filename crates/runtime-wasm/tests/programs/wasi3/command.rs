@@ -1,4 +1,4 @@
-//! A command of WASI 0.3. The arguments choose the task.
+//! A WASI 0.3 command. The arguments select the task.
 
 mod steps;
 
@@ -35,7 +35,7 @@ impl wasip3::exports::cli::run::Guest for Command {
                 for _ in 0..64 {
                     wasip3::wit_bindgen::spawn_local(monotonic_clock::wait_for(u64::MAX));
                 }
-                // They begin when this one waits.
+                // The other tasks start only when this one waits.
                 monotonic_clock::wait_for(1).await;
             },
             ["steps", steps @ ..] => steps::run(steps).await,

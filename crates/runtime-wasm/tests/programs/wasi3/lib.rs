@@ -12,7 +12,7 @@ pub mod pod {
     pub use coracle::pod::lifecycle;
 }
 
-/// Prints.
+/// Prints `words`.
 pub async fn say(words: String) {
     let (mut to, from) = wit_stream::new();
     wit_bindgen::spawn_local(async move {

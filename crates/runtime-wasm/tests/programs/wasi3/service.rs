@@ -1,4 +1,4 @@
-//! A service of WASI 0.3. The path chooses the task.
+//! A WASI 0.3 service. The request path selects the task.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -29,7 +29,7 @@ impl wasip3::exports::http::handler::Guest for Service {
                 let (body, trailers) = Request::consume_body(request, done);
                 Ok(Response::new(Fields::new(), Some(body), trailers).0)
             }
-            // gRPC methods that give each message back, once or three times.
+            // gRPC methods that echo each message, either once or three times.
             "/test.Echo/Once" | "/test.Echo/Each" => Ok(grpc(request, 1)),
             "/test.Echo/Thrice" => Ok(grpc(request, 3)),
             "/later" => {
@@ -102,7 +102,7 @@ fn grpc(request: Request, times: usize) -> Response {
     let (mut to, body) = wit_stream::new();
     let (end, trailers) = wit_future::new(|| Ok(None));
     wit_bindgen::spawn_local(async move {
-        // A message has a flag and its length in five bytes before it.
+        // Each message has a five-byte prefix with a flag and its length.
         let mut message = Vec::new();
         while let Some(byte) = asked.next().await {
             message.push(byte);

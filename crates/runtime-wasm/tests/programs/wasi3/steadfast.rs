@@ -1,5 +1,5 @@
-//! A command of WASI 0.3 that ends by itself when it is asked to, with 7, and does something else
-//! meanwhile. It is not ready until then.
+//! A WASI 0.3 command that does other work until it is asked to stop, and then exits with code 7.
+//! It is not ready until then.
 
 use wasi3::pod::lifecycle;
 use wasi3::say;

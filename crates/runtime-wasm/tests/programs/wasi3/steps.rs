@@ -32,7 +32,7 @@ async fn write(file: Descriptor, offset: Option<u64>, count: u64) -> Result<(), 
     written.await
 }
 
-/// The innermost folder of a path, and the rest.
+/// Splits a path into its innermost preopened directory and the rest.
 fn at(path: &str) -> (Descriptor, String) {
     let rest = |(dir, name): (Descriptor, String)| {
         let rest = path.strip_prefix(name.trim_end_matches('/'))?;
@@ -140,7 +140,7 @@ async fn one(words: &[&str], held: &mut Vec<Descriptor>) -> Result<String, Error
                 .await?
         }
         ["symlink", target, _] => dir.symlink_at(target.into(), path).await?,
-        // Only the streams are kept, and no handle of a file.
+        // Keep only the streams, and drop the file handles.
         ["hoard", _] => loop {
             std::mem::forget(
                 open(OpenFlags::empty(), DescriptorFlags::READ)

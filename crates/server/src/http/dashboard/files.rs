@@ -1,5 +1,5 @@
-//! The page's files, exactly as they are in `crates/server/dashboard`. They contain no data of the
-//! cluster, so they are public.
+//! The dashboard's static files, exactly as they are in `crates/server/dashboard`. They contain no
+//! cluster data, so they are public.
 
 use axum::body::Body;
 use coracle_api::Status;
@@ -17,7 +17,7 @@ macro_rules! files {
     ($($name:literal),* $(,)?) => { &[$(($name, include_str!(concat!("../../../dashboard/", $name)))),*] };
 }
 
-/// Names and contents.
+/// The name and contents of each file.
 #[cfg(feature = "daemon")]
 pub(super) const FILES: &[(&str, &str)] = files![
     "actions.js",
@@ -45,8 +45,8 @@ pub(super) const FILES: &[(&str, &str)] = files![
 #[cfg(not(feature = "daemon"))]
 pub(super) const FILES: &[(&str, &str)] = &[];
 
-/// Trusted Types without a policy make the browser refuse every assignment of a string as HTML or
-/// script.
+/// The Content Security Policy. Requiring Trusted Types while allowing no policy makes the browser
+/// reject every assignment of a string as HTML or script.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
     base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'";
 const HEADERS: [(&str, &str); 5] = [
@@ -57,7 +57,7 @@ const HEADERS: [(&str, &str); 5] = [
     ("x-content-type-options", "nosniff"),
 ];
 
-/// A file of the page, or the way to it. `None` for a request to the API.
+/// Serves a dashboard file, or a redirect to the dashboard. Returns `None` for an API request.
 pub(in crate::http) fn respond(parts: &Parts) -> Option<Result<Response<Body>, Status>> {
     let path = parts.uri.path();
     if path == ROOT.trim_end_matches('/') || (path == "/" && is_visitor(parts)) {

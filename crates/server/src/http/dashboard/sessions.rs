@@ -1,5 +1,5 @@
-//! One-time codes, and the sessions that they become. Both live in one member's memory, so signing
-//! in needs no majority.
+//! One-time codes and the sessions that they are exchanged for. Both live in one member's memory,
+//! so signing in does not need a majority.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -12,30 +12,32 @@ use coracle_credentials::keyring::Credential;
 use coracle_credentials::tls::{fingerprint, random_token};
 use tokio_util::sync::CancellationToken;
 
-/// Tells a session's token from other bearer tokens.
+/// Distinguishes a session token from other bearer tokens.
 pub const TOKEN_PREFIX: &str = "dashboard.";
-/// How long a link works. The user may have to pass the browser's certificate warning first.
+/// How long a link is valid. The user may have to click through the browser's certificate warning
+/// first.
 pub const LINK_LIFE: Duration = Duration::from_mins(5);
-/// Links and sessions of one user. One more ends the one that expires first.
+/// The maximum number of links and sessions per user. Creating another ends the one that expires
+/// first.
 const PER_USER_MAX: usize = 16;
-/// Links and sessions of the ServiceAccounts of one namespace, whose editor can create any number
-/// of them.
+/// The maximum number of links and sessions for all ServiceAccounts in a namespace. A per-user
+/// limit is not enough, because a namespace's editor can create any number of ServiceAccounts.
 const PER_NAMESPACE_MAX: usize = 128;
-/// Links and sessions of a member. Each may keep a token of 16 KiB.
+/// The maximum number of links and sessions per member. Each may hold a token of up to 16 KiB.
 const SESSIONS_MAX: usize = 1024;
 
-/// A user's stay in the dashboard.
+/// A user's dashboard session.
 #[derive(Clone)]
 #[expect(missing_debug_implementations, reason = "it holds a credential")]
 pub struct Session {
     pub(super) user: UserInfo,
-    /// The `Authorization` header that made the link. The session works only while that token is
+    /// The `Authorization` header that created the link. The session works only while that token is
     /// valid.
     pub(super) credential: Option<String>,
-    /// The token or certificate that made the link. Its revocation ends the session.
+    /// The token or certificate that created the link. Revoking it ends the session.
     pub(super) made_by: Option<Credential>,
     pub(super) expires: Timestamp,
-    /// Cancelled when the session ends early.
+    /// Canceled when the session ends early.
     pub(super) ended: CancellationToken,
 }
 
@@ -73,14 +75,14 @@ impl Session {
     }
 }
 
-/// A secret as its digest, so that the time of a lookup reveals nothing.
+/// The digest of a secret. Looking up digests means that timing reveals nothing about the secret.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum Secret {
     Code(String),
     Token(String),
 }
 
-/// The links and sessions of a member, each with the end of its secret's validity.
+/// A member's links and sessions, each with the time at which its secret expires.
 #[derive(Default)]
 pub struct Sessions(Mutex<BTreeMap<Secret, (Timestamp, Session)>>);
 
@@ -91,8 +93,8 @@ impl fmt::Debug for Sessions {
 }
 
 impl Sessions {
-    /// Gives the one-time code for a session; 429 when the member or the user's namespace has too
-    /// many.
+    /// Returns a one-time code for a session. Fails with 429 if the member or the user's namespace
+    /// has too many sessions.
     pub fn offer(&self, session: Session, now: Timestamp) -> Result<String, Status> {
         let code = random_token().map_err(Status::internal)?;
         let mut all = self.valid(now);
@@ -128,7 +130,7 @@ impl Sessions {
         Ok(code)
     }
 
-    /// Exchanges a code for the session's token, once.
+    /// Exchanges a code for the session's token. Each code works only once.
     pub fn redeem(&self, code: &str, now: Timestamp) -> Result<(String, Session), Status> {
         let token = random_token().map_err(Status::internal)?;
         let mut all = self.valid(now);
@@ -157,7 +159,8 @@ impl Sessions {
             .lock()
             .expect("nothing panics while it holds the lock");
         all.retain(|_, (until, session)| {
-            // The timers of open streams stand still while the machine sleeps.
+            // Cancel explicitly, because the timers of open streams do not advance while the
+            // machine sleeps.
             if *until <= now {
                 session.ended.cancel();
             }

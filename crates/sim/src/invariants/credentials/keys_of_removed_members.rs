@@ -1,5 +1,5 @@
-//! A removed member never receives keys that were made after its removal. Otherwise replacing the
-//! keys would not lock a stolen machine out.
+//! A removed member never receives keys that were created after its removal. Otherwise, replacing
+//! the keys would not lock out a stolen machine.
 
 use coracle_api::ObjectKey;
 use coracle_engine::MEMBERS;

@@ -11,13 +11,13 @@ use coracle_store::View;
 use super::{ClusterKeys, Ledger, is_removed, key_generation, state_before};
 use crate::invariants::{Broken, Checked};
 
-/// A machine with this token entered the member list at `revision`.
+/// Checks a machine that entered the member list at `revision` with this token.
 pub(super) fn listed(ledger: &Ledger, view: &View, revision: Revision, token: usize) -> Checked {
     state_before(view, revision).map_or(Ok(()), |before| check(ledger, &before, token))
 }
 
-/// A machine got `keys` for this token. `before` is the state when it sent its request. A repeated
-/// join writes nothing, so only its answer shows it.
+/// Checks a machine that got `keys` for this token. `before` is the state when it sent its request.
+/// A repeated join writes nothing, so only its response reveals it.
 pub(crate) fn answered(
     ledger: &Ledger,
     before: &View,

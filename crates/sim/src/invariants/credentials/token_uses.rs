@@ -1,4 +1,4 @@
-//! A join token admits no more machines than it has uses, also when joins race or are interrupted.
+//! A join token admits no more machines than it has uses, even when joins race or are interrupted.
 
 use coracle_store::View;
 

@@ -8,7 +8,7 @@ use serde_json::Value;
 use super::{IssuedCredential, KEYS, REVOCATIONS, key, spec, stored};
 use crate::invariants::{Broken, Checked};
 
-/// An acknowledged revocation covers the credentials that were issued before it was requested.
+/// Checks that an acknowledged revocation covers the credentials issued before it was requested.
 pub(crate) fn acknowledged(view: &View, earlier: &[IssuedCredential]) -> Checked {
     match earlier.iter().find(|issued| !issued.is_revoked_in(view)) {
         Some(valid) => broken(format!("{valid:?} is valid after its revocation")),

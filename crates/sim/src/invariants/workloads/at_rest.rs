@@ -13,7 +13,7 @@ use super::{budgets, condition, is_finished, is_terminating, number};
 use crate::invariants::replica_bounds::is_active;
 use crate::node_config::MEMBER_NODE;
 
-/// An object under the check.
+/// The object being checked.
 struct Subject<'a> {
     view: &'a View,
     object: &'a Object,
@@ -43,7 +43,7 @@ const RULES: [(GroupResource, Rule); 8] = [
     (PERSISTENT_VOLUMES, |volume| {
         volume.value["status"]["phase"] == "Bound"
     }),
-    // A Job removes its finalizer from each pod that has ended.
+    // A Job removes its finalizer from each pod that has terminated.
     (PODS, |pod| {
         is_active(pod.object) || pod.object.metadata().finalizers.is_empty()
     }),
@@ -87,8 +87,8 @@ impl Subject<'_> {
             .collect()
     }
 
-    /// Whether a set has this many pods, all ready and of its template, and the field of its status
-    /// says so.
+    /// Whether a set has this many pods, all ready and matching its template, and the given status
+    /// field agrees.
     fn has_pods(&self, wanted: usize, field: &str) -> bool {
         let image = |pod: &Value| pod["spec"]["containers"][0]["image"].clone();
         let is_good = |pod: &Value| {

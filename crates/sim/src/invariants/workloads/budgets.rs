@@ -64,7 +64,7 @@ fn protects(view: &View, budget: &Value, pod: &Arc<Object>) -> bool {
             .is_some_and(|pod| condition(&pod, "Ready").is_some())
 }
 
-/// The pod that a change evicts, as it was before.
+/// Returns the previous state of the pod that a change evicts.
 pub(super) fn evicted(change: &Change) -> Option<&Arc<Object>> {
     let (old, new) = change.old.as_ref().zip(change.new.as_ref())?;
     let is_evicted = |pod: Value| {

@@ -1,5 +1,5 @@
-//! No claim of a StatefulSet is deleted while its retention policy wants it, and none goes while a
-//! container uses it.
+//! A StatefulSet's claim is never deleted while its retention policy keeps it, or while a container
+//! uses it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,12 +12,11 @@ use super::{Checked, OneInstance, is_terminating, number, require};
 
 const PROPERTY: &str = "no claim is deleted while it is wanted";
 
-/// The state of the check.
 #[derive(Debug, Default)]
 pub(super) struct Claims {
     /// The last state of each set, because its policy applies after its deletion.
     sets: BTreeMap<ObjectKey, Arc<Object>>,
-    /// The claims that a policy has given up at some time. As in Kubernetes, a scale-up may come
+    /// The claims that a policy has released at some point. As in Kubernetes, a scale-up may come
     /// too late to save them.
     released: BTreeSet<Option<Uid>>,
 }
@@ -100,7 +99,8 @@ impl Claims {
     }
 }
 
-/// A claim's name is its template's, which has no dash here, and then its pod's.
+/// Extracts the pod's name from a claim's name, which is `TEMPLATE-POD`. Template names have no
+/// dash here.
 fn pod_name(claim: &Object) -> Option<&str> {
     claim.key().name.split_once('-').map(|(_, pod)| pod)
 }

@@ -13,7 +13,7 @@ use crate::invariants::replica_bounds::is_active;
 
 const JOB_BOUNDS: &str = "no Job runs beyond its spec";
 
-/// The past, which the state forgets when objects go.
+/// History that the store loses when objects are deleted.
 #[derive(Debug, Default)]
 pub(super) struct Creations {
     /// By Job: the pods that have succeeded, each with its index.
@@ -56,8 +56,8 @@ impl Creations {
         }
     }
 
-    /// As in Kubernetes, a Job does not count the success of a pod that it has given up: one that
-    /// terminates, or lacks the finalizer.
+    /// Records a succeeded pod. As in Kubernetes, a Job does not count a pod that it has abandoned,
+    /// which is one that is terminating or lacks the finalizer.
     fn note_success(&mut self, pod: &Object) {
         let counts = controller_kind(pod) == "Job"
             && !is_terminating(pod)
@@ -147,7 +147,7 @@ fn index(pod: &Object) -> Value {
     pod.value(None)["metadata"]["annotations"]["batch.kubernetes.io/job-completion-index"].clone()
 }
 
-/// A DaemonSet without a surge has one pod for a node. The pod's affinity names the node.
+/// Checks that a DaemonSet without surge has one pod per node. The pod's affinity names the node.
 fn daemon<'a>(pod: &Object, mut siblings: impl Objects<'a>) -> Checked {
     let node = |pod: &Object| pod.value(None)["spec"]["affinity"]["nodeAffinity"].clone();
     let is_second = siblings.any(|other| is_active(other) && node(other) == node(pod));
@@ -156,8 +156,8 @@ fn daemon<'a>(pod: &Object, mut siblings: impl Objects<'a>) -> Checked {
     })
 }
 
-/// The use and the limit of each quota that counts objects like this one. An ended or terminating
-/// pod may have given its share back.
+/// Returns the usage and the limit of each quota that counts objects like this one. A terminated or
+/// terminating pod may already have released its share.
 pub(super) fn quotas<'a>(
     view: &'a View,
     object: &'a Object,

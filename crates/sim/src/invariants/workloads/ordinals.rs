@@ -1,5 +1,5 @@
-//! At most one pod runs for an ordinal of a StatefulSet, also while a node is cut off. The runtimes
-//! decide that, not the statuses.
+//! At most one pod runs per ordinal of a StatefulSet, even while a node is partitioned. The check
+//! relies on the runtimes, not on pod statuses.
 
 use std::collections::BTreeMap;
 

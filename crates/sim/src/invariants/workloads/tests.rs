@@ -1,4 +1,4 @@
-//! Each invariant fails when a client does what no controller may do.
+//! Tests that each invariant fails when a client does what no controller may do.
 
 use std::panic::{UnwindSafe, catch_unwind};
 use std::time::Duration;
@@ -73,7 +73,7 @@ fn copy(c: &mut TestCluster, path: &str, name: &str) {
     );
 }
 
-/// Removes an object from the store, past the API server.
+/// Removes an object from the store, bypassing the API server.
 fn remove(c: &mut TestCluster, key: ObjectKey) {
     let transaction = Transaction {
         writes: vec![Write::Delete { key }],

@@ -11,7 +11,8 @@ use crate::swarm::Run;
 use crate::{MemberId, Outcome};
 
 /// The DaemonSet gives every worker a pod. The other pods come and go, and a worker may have their
-/// Secrets only meanwhile. No pod has a claim, because a lost machine would take its volume along.
+/// Secrets only while it runs them. No pod has a claim, because its volume would be lost with its
+/// machine.
 const WORKLOADS: &str = r#"
     secret/web data.token=d2Vi
     secret/db data.password=ZGI=
@@ -26,7 +27,7 @@ impl Run<'_> {
         self.c.apply(WORKLOADS);
     }
 
-    /// A user scales or rolls a workload through any member.
+    /// Scales or rolls a workload through any member.
     pub(super) fn change_drill_workload(&mut self) {
         let members = self.c.member_ids();
         let via = self.pick(&members);

@@ -44,7 +44,7 @@ impl World {
         self.step_set(&Host::Member(m), NodeSetInput::Join(Box::new(agent)));
     }
 
-    /// Tells the node of a member that has caught up about its pods.
+    /// Sends a listing to the node of a member that has caught up.
     pub(in crate::world) fn list_for_member_node(&mut self, m: usize) {
         let member = &self.members[m];
         if let Some(view) = member.serving_view().filter(|_| self.has_node(m)) {
@@ -53,7 +53,7 @@ impl World {
         }
     }
 
-    /// A member's WebAssembly containers and its transfers end with its process.
+    /// Stops a member's WebAssembly containers and transfers, which die with its process.
     pub(in crate::world) fn stop_member_node(&mut self, m: usize) {
         if self.has_node(m) {
             self.lose_containers(&self.members[m].name());
@@ -81,7 +81,7 @@ impl World {
         }
     }
 
-    /// The refusal of a request with which a removed member would register its Node again.
+    /// Rejects a removed member's attempt to register its Node again.
     pub(super) fn refusal_of_registration(&self, node: &str, request: &Request) -> Option<Status> {
         let member = &self.members[self.member_with(node)?];
         removed_node::refusal_of_registration(member.serving_view()?, member.id, request)
@@ -90,7 +90,8 @@ impl World {
 
 fn config(name: &str, m: usize) -> NodeConfig {
     let mut config = NodeConfig::new(name);
-    // The API server refuses ranges that overlap, and assigns those of other nodes from the start.
+    // The API server rejects overlapping ranges, and assigns those of other nodes from the low end,
+    // so count down from the top.
     let index = u8::try_from(m).expect("a run has few members");
     config.pod_range = (Ipv4Addr::new(10, 42, u8::MAX - index, 0), 24);
     config.labels.insert(MEMBER_NODE.into(), String::new());

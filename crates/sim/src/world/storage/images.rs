@@ -25,7 +25,8 @@ const RECORDS: usize = 10;
 /// The names that tasks have locked.
 #[derive(Debug, Default)]
 pub(super) struct Locks {
-    /// By member and name: the tasks that wait for the lock.
+    /// The tasks that wait for each lock, by member and image name. An entry exists while the lock
+    /// is held.
     waiting: BTreeMap<(usize, String), VecDeque<Callback<()>>>,
 }
 
@@ -59,7 +60,7 @@ impl Simulated for ImageCopies {
     }
 }
 
-// What users do.
+// User commands.
 impl World {
     /// Imports new contents under a canonical name, as `coracle image import` does.
     pub(crate) fn import_image(&mut self, m: usize, name: String) {

@@ -1,5 +1,5 @@
-//! A download from another member. It crosses the simulated network in chunks, and breaks at a
-//! partition, at a crash of the sender, and now and then in bad weather.
+//! Simulates a download from another member. It crosses the network in chunks, and breaks on a
+//! partition, on a crash of the sender, and occasionally on a lossy network.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use crate::world::task::{Callback, Process};
 
 /// Every download has this many chunks.
 const CHUNKS: usize = 5;
-/// The longest that a chunk takes. A download lasts long enough for the swarm's faults to meet it.
+/// The maximum time per chunk. A download lasts long enough for the swarm's faults to hit it.
 const CHUNK_MICROS_MAX: u64 = 300_000;
 
 /// A download in progress.
@@ -22,10 +22,10 @@ pub(super) struct Transfer {
     then: Callback<Download>,
 }
 
-/// What a receiver has when the connection closes.
+/// The receiver's result when the connection closes.
 #[derive(Debug)]
 pub(super) struct Download {
-    /// Only a part of the records after an error.
+    /// The received records, which are incomplete after an error.
     pub(super) records: Vec<u64>,
     pub(super) result: Result<(), IoError>,
 }
@@ -115,7 +115,7 @@ impl World {
         });
     }
 
-    /// Closes the connection, and tells the receiver whether it has everything.
+    /// Closes the connection, and reports the result to the receiver.
     pub(super) fn end_upload(&mut self, upload: Upload, result: Result<(), IoError>) {
         let Some(transfer) = self.storage.transfers.remove(&upload.id) else {
             return;

@@ -169,7 +169,7 @@ impl World {
         });
     }
 
-    /// Sends a directory, and then tells the receiver whether it changed meanwhile.
+    /// Sends a directory, and then reports whether it changed during the transfer.
     fn send_directory(&mut self, upload: Upload, path: PathBuf) {
         let m = upload.sender.member;
         let Some(before) = self.directory_of(m).volumes.get(&path).cloned() else {
@@ -185,7 +185,7 @@ impl World {
         });
     }
 
-    /// Makes the staged files the volume's directory. An existing directory gets another name.
+    /// Makes the staged files the volume's directory. An existing directory is renamed.
     fn install_volume(&mut self, m: usize, volume: &str, path: PathBuf) -> Result<(), IoError> {
         let staged = self.directory_of(m).staging.remove(volume);
         let mut directory = self.new_directory(staged.ok_or(IoError::NotFound)?);
@@ -201,7 +201,7 @@ impl World {
         Ok(())
     }
 
-    /// Counts a change of a volume that ends a move.
+    /// Counts a change to a volume that completes or fails a move.
     pub(super) fn count_move(&mut self, change: &Change) {
         let (Some(old), Some(new)) = (&change.old, &change.new) else {
             return;

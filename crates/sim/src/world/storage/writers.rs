@@ -41,7 +41,7 @@ impl Writers {
 }
 
 impl World {
-    /// Mounts a directory for a pod on a member's node. Returns the runtime's answer if that fails.
+    /// Mounts a directory for a pod on a member's node. Returns the runtime's event if that fails.
     pub(in crate::world) fn mount(
         &mut self,
         node: &str,

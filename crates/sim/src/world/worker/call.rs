@@ -15,7 +15,7 @@ use crate::world::task::Process;
 use crate::world::{Event, World};
 use crate::{Class, Mutation};
 
-/// What a worker asks of a full member.
+/// A worker's request to a full member.
 #[derive(Debug)]
 pub(crate) enum Call {
     Heartbeat,
@@ -39,7 +39,8 @@ enum State {
     /// The call waits until the worker follows a member.
     Unsent(Message),
     Sent(Process),
-    /// The answer waits until the mirror has reached this revision, and so shows the call's effect.
+    /// The response is held until the mirror reaches this revision, so that it shows the call's
+    /// effect.
     Answered(Revision, Response),
 }
 
@@ -50,7 +51,7 @@ enum Message {
     Write(Box<Request>, Intent),
 }
 
-/// The way back to a worker's pending call.
+/// Identifies the pending call that a reply belongs to.
 #[derive(Debug)]
 struct Reply {
     member: Process,
@@ -60,7 +61,7 @@ struct Reply {
 
 // The worker's side.
 impl World {
-    /// Makes a call of a worker. Nothing happens if its process does not run.
+    /// Makes a call from a worker. Does nothing if the worker's process is not running.
     pub(crate) fn call_from_worker(&mut self, node: &str, call: Call) {
         let run = self.run_of(node);
         let deadline = self.now.mono + CALL_WAIT;

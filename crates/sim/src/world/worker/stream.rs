@@ -17,8 +17,8 @@ use crate::world::node::Host;
 use crate::world::task::Process;
 use crate::{Class, Mutation};
 
-/// The shortest and longest pause between two batches. It is longer than a batch travels, so
-/// batches arrive in order.
+/// The minimum and maximum pause between two batches. It exceeds the network latency, so batches
+/// arrive in order.
 const REST: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(300));
 
 /// The worker's end of a stream.
@@ -46,7 +46,7 @@ struct Sender {
 
 // The member's side.
 impl World {
-    /// Sends the next batch if one is due, and otherwise rests.
+    /// Sends the next batch if one is due, and otherwise sleeps.
     fn continue_stream(&mut self, mut sender: Sender) {
         if !self.is_open(&sender.worker, sender.number) {
             return;

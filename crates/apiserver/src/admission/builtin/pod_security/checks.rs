@@ -1,7 +1,7 @@
-//! The checks of the levels `baseline` and `restricted`, version by version.
+//! The checks of the `baseline` and `restricted` levels, by Kubernetes version.
 //!
-//! `CHECKS` says for each check of which level it is and since which version it holds. A restricted
-//! check may take the place of a baseline one.
+//! `CHECKS` lists each check's level and the version that introduced it. A restricted check may
+//! replace a baseline one.
 
 use std::collections::BTreeSet;
 
@@ -12,27 +12,26 @@ use serde_json::Value;
 
 use super::policy::{Level, LevelVersion, Version};
 
-/// A pod, or the template of one.
+/// A pod or a pod template.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Pod<'a> {
     metadata: &'a Value,
     spec: &'a Value,
 }
 
-/// A pod's violation: a reason and its details.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Violation {
     reason: &'static str,
     detail: String,
 }
 
-/// Since which minor version a rule holds.
+/// The Kubernetes minor version from which a rule applies.
 type Since = i64;
 
 struct Check {
     level: Level,
     since: Since,
-    /// The version since which the level `restricted` has a stricter check in its place.
+    /// The version from which the `restricted` level replaces this check with a stricter one.
     replaced: Option<Since>,
     find: fn(&Pod<'_>, Version) -> Option<Violation>,
 }
@@ -59,7 +58,7 @@ const fn restricted(since: Since, find: fn(&Pod<'_>, Version) -> Option<Violatio
     }
 }
 
-/// All checks, in the order in which Kubernetes names violations.
+/// All checks, in the order in which Kubernetes reports violations.
 const CHECKS: [Check; 19] = [
     baseline(0, None, app_armor),
     baseline(0, Some(22), capabilities),
@@ -88,7 +87,7 @@ const CHECKS: [Check; 19] = [
     restricted(19, restricted_seccomp),
 ];
 
-/// A pod's violations of a level.
+/// Returns a pod's violations of a level.
 pub(super) fn violations(standard: LevelVersion, pod: &Pod<'_>) -> Vec<Violation> {
     let holds = |since: Since| Version::Minor(since) <= standard.version;
     let applies = |check: &&Check| {
@@ -102,7 +101,7 @@ pub(super) fn violations(standard: LevelVersion, pod: &Pod<'_>) -> Vec<Violation
         .collect()
 }
 
-/// The reasons alone.
+/// Joins the reasons of the violations, without their details.
 pub(super) fn reasons(violations: &[Violation]) -> String {
     violations
         .iter()
@@ -111,7 +110,7 @@ pub(super) fn reasons(violations: &[Violation]) -> String {
         .join(", ")
 }
 
-/// The reasons with their details.
+/// Joins the reasons of the violations, each followed by its details.
 pub(super) fn details(violations: &[Violation]) -> String {
     let text = |violation: &Violation| format!("{} ({})", violation.reason, violation.detail);
     violations.iter().map(text).collect::<Vec<_>>().join(", ")
@@ -139,7 +138,7 @@ impl<'a> Pod<'a> {
         annotations.map(|(name, value)| (name, value.as_str().unwrap_or_default()))
     }
 
-    /// The names of the containers for which something holds.
+    /// Returns the names of the containers that satisfy `is_bad`.
     fn names(&self, mut is_bad: impl FnMut(&'a Value) -> bool) -> Vec<&'a str> {
         self.containers()
             .filter(|&container| is_bad(container))
@@ -147,8 +146,8 @@ impl<'a> Pod<'a> {
             .collect()
     }
 
-    /// The pod and the containers whose security context is bad: `pod and container "a"`; empty
-    /// where there is none.
+    /// Lists the pod and the containers whose security context satisfies `is_bad`, as in
+    /// `pod and container "a"`. The string is empty if none does.
     fn setters(&self, mut is_bad: impl FnMut(&'a Value) -> bool) -> String {
         let pod = is_bad(&self.spec["securityContext"]).then(|| "pod".to_owned());
         let containers = self.names(|container| is_bad(&container["securityContext"]));
@@ -159,14 +158,13 @@ impl<'a> Pod<'a> {
             .join(" and ")
     }
 
-    /// Whether users in the pod are others than those of the node: since version 1.35 such a pod
-    /// may run as root.
+    /// Whether the pod has its own user namespace. Since version 1.35, such a pod may run as root.
     fn has_own_users(&self, version: Version) -> bool {
         version >= Version::Minor(35) && self.spec["hostUsers"] == false
     }
 
-    /// Whether the pod is for Windows, where some fields do not exist: versions since 1.25 know the
-    /// field `os`.
+    /// Whether this is a Windows pod, to which some fields do not apply. The checks honor the `os`
+    /// field since version 1.25.
     fn is_for_windows(&self, version: Version) -> bool {
         version >= Version::Minor(25) && self.spec["os"]["name"] == "windows"
     }
@@ -176,7 +174,7 @@ fn name(object: &Value) -> &str {
     object["name"].as_str().unwrap_or_default()
 }
 
-/// `"a", "b"`.
+/// Formats names as `"a", "b"`.
 fn quoted(names: impl IntoIterator<Item = impl AsRef<str>>) -> String {
     names
         .into_iter()
@@ -189,7 +187,7 @@ fn plural<'a>(one: &'a str, more: &'a str, count: usize) -> &'a str {
     if count == 1 { one } else { more }
 }
 
-/// `container "a"`, or `containers "a", "b"`.
+/// Formats names as `container "a"` or `containers "a", "b"`.
 fn many(what: &str, names: &[&str]) -> String {
     format!("{what}{} {}", plural("", "s", names.len()), quoted(names))
 }
@@ -246,7 +244,7 @@ fn app_armor(pod: &Pod<'_>, _: Version) -> Option<Violation> {
     }
 }
 
-/// The containers that add capabilities which are not allowed, as a text; `None` where there is
+/// Describes the containers that add capabilities outside `allowed`, or returns `None` if there are
 /// none.
 fn added(pod: &Pod<'_>, allowed: &[&str]) -> Option<String> {
     let mut found = BTreeSet::new();
@@ -490,7 +488,7 @@ fn seccomp(pod: &Pod<'_>, version: Version) -> Option<Violation> {
     }
 }
 
-/// Before version 1.19 annotations named the profiles.
+/// Checks the annotations that named seccomp profiles before version 1.19.
 fn old_seccomp(pod: &Pod<'_>) -> Option<Violation> {
     let names: Vec<String> = std::iter::once(SECCOMP_POD_ANNOTATION.to_owned())
         .chain(
@@ -551,6 +549,8 @@ fn restricted_seccomp(pod: &Pod<'_>, version: Version) -> Option<Violation> {
     if pod.is_for_windows(version) {
         return None;
     }
+    // A container without a profile inherits the pod's, so it is a violation only if the pod has no
+    // allowed profile either.
     let of_pod = is_allowed_seccomp(&pod.spec["securityContext"]["seccompProfile"]);
     let without =
         pod.names(|container| !of_pod && container["securityContext"]["seccompProfile"].is_null());
@@ -594,6 +594,7 @@ fn windows_host_process(pod: &Pod<'_>, _: Version) -> Option<Violation> {
 }
 
 fn privilege_escalation(pod: &Pod<'_>, version: Version) -> Option<Violation> {
+    // An unset field allows escalation, so only an explicit `false` passes.
     let containers =
         pod.names(|container| container["securityContext"]["allowPrivilegeEscalation"] != false);
     if containers.is_empty() || pod.is_for_windows(version) {
@@ -701,7 +702,8 @@ mod tests {
         assert_eq!(found, expected);
     }
 
-    /// A pod of two containers that holds to the level `restricted`, with changes at pointers.
+    /// Returns a two-container pod that meets the `restricted` level, with `changes` applied at
+    /// JSON pointers.
     fn pod(changes: &[(&str, Value)]) -> Value {
         let context = json!({"allowPrivilegeEscalation": false, "capabilities": {"drop": ["ALL"]}});
         let container =

@@ -7,12 +7,12 @@ use coracle_kinds::validation::field::{Causes, FieldPath};
 
 pub(super) use coracle_api::cluster::settings::PodSecurityLevel as Level;
 
-/// The rules as a version of Kubernetes has them.
+/// The Kubernetes version whose rules apply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Version {
     /// `v1.N`.
     Minor(i64),
-    /// As this server has them.
+    /// The newest rules that this server knows.
     Latest,
 }
 
@@ -26,7 +26,7 @@ pub(super) struct LevelVersion {
 /// A namespace's policy for its pods.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Policy {
-    /// Pods are refused.
+    /// Violating pods are rejected.
     pub(super) enforce: LevelVersion,
     /// Violations go to the audit log.
     pub(super) audit: LevelVersion,
@@ -50,6 +50,7 @@ impl Version {
             return Some(Self::Latest);
         }
         let minor = text.strip_prefix("v1.")?;
+        // `parse` alone would accept a sign and leading zeros.
         let is_number = minor.bytes().all(|byte| byte.is_ascii_digit())
             && (minor == "0" || !minor.starts_with('0'));
         minor.parse().ok().filter(|_| is_number).map(Self::Minor)
@@ -57,10 +58,10 @@ impl Version {
 }
 
 impl Policy {
-    /// Reads labels. An invalid label counts as the strictest level to enforce, and as none to
-    /// audit or to warn about.
+    /// Parses a namespace's labels. An invalid level counts as `restricted` for `enforce`, and as
+    /// `privileged` for `audit` and `warn`.
     ///
-    /// `default` is the level to enforce where the labels name none.
+    /// `default` is the level to enforce if the labels name none.
     pub(super) fn of<'a>(
         default: Level,
         label: impl Fn(&str) -> Option<&'a str>,
@@ -115,14 +116,14 @@ impl Policy {
         )
     }
 
-    /// Whether nothing is asked of a pod, or of a template.
+    /// Whether the policy places no requirements on a pod or, if `is_pod` is false, on a template.
     pub(super) fn asks_nothing(&self, is_pod: bool) -> bool {
         let asks = |standard: LevelVersion| standard.level != Level::Privileged;
         !(asks(self.audit) || asks(self.warn) || (is_pod && asks(self.enforce)))
     }
 }
 
-/// Kubernetes lists the causes by mode: its level, then its version.
+/// Sorts the causes as Kubernetes does: by mode, with each mode's level before its version.
 fn in_order(mut causes: Vec<Cause>) -> Vec<Cause> {
     let mode = |cause: &Cause| {
         ["/enforce", "/audit", "/warn"]

@@ -1,4 +1,4 @@
-//! Each state of a machine and each command line, with the cluster that `down` takes.
+//! Checks which cluster `down` selects for each machine state and command line.
 
 use std::fs;
 
@@ -14,19 +14,19 @@ use crate::server_file::ServerLock;
 enum Cluster {
     Running(&'static str),
     Stopped(&'static str),
-    /// It runs, and another program has emptied the kubeconfig.
+    /// Running, but another program has emptied the kubeconfig.
     WithoutContext(&'static str),
-    /// It runs, and `coracle kubeconfig --server` has chosen another machine's member.
+    /// Running, and `coracle kubeconfig --server` has selected a member on another machine.
     Switched(&'static str),
-    /// It runs, and its `server.json` is damaged.
+    /// Running, with a corrupt `server.json`.
     Damaged(&'static str),
-    /// It runs, and this user cannot read its directory.
+    /// Running, in a directory that this user cannot read.
     OfRoot(&'static str),
     Memory,
-    /// A cluster of another machine, whose kubeconfig was copied. Its directory there has this
-    /// name.
+    /// A cluster on another machine whose kubeconfig was copied here. The name is that of its
+    /// directory on that machine.
     Copied(&'static str),
-    /// The same for another member of the cluster that has this name here.
+    /// Like `Copied`, but for another member of the local cluster with this name.
     CopiedPeer(&'static str),
     CopiedMemory,
     /// The output of `coracle kubeconfig --print` on another machine.
@@ -47,7 +47,7 @@ fn entry(host: &str, authority: &str) -> Entry {
     }
 }
 
-/// Makes the files of a cluster. The lock stands for its process.
+/// Creates a cluster's files. The lock represents its process.
 fn make(home: &Path, cluster: Cluster) -> Option<ServerLock> {
     let config = home.join("config");
     let write = |entry: &Entry, directory: Option<&str>| {
@@ -89,7 +89,7 @@ fn make(home: &Path, cluster: Cluster) -> Option<ServerLock> {
             return (!matches!(cluster, Stopped(_))).then_some(lock);
         }
         OfRoot(name) => {
-            // Root may read every folder, but it cannot look into a file.
+            // Use a file instead of permissions, because root can read every directory.
             fs::write(home.join(name), "").unwrap();
             let context = write(&entry(name, name), Some(name));
             kubeconfig::update(&config, &context, &entry("remote", name)).unwrap();
@@ -103,8 +103,8 @@ fn make(home: &Path, cluster: Cluster) -> Option<ServerLock> {
     None
 }
 
-/// The outcome of a command line, in which `~` is the home: the server that it stops and the
-/// directory that it deletes, or its error.
+/// Runs a command line, in which `~` is the home directory. Returns the server that it stops and
+/// the directory that it deletes, or its error.
 fn outcome(home: &Path, line: &str) -> String {
     let home_text = home.to_str().unwrap();
     let line = format!("coracle down {line}").replace('~', home_text);
@@ -133,7 +133,7 @@ const ELSEWHERE: &str = "error: the context \"coracle\" leads to https://";
 const TWO: &str = "error: 2 clusters run on this machine, so nothing was done; run ";
 const FILE: &str = "--kubeconfig ~/config";
 
-/// The clusters, the arguments, and the outcome. Of an error only the beginning is given.
+/// The clusters, the arguments and the expected outcome. Errors are matched by prefix.
 const CASES: &[(&[Cluster], &str, &str)] = &[
     (&[], "", "stops nothing"),
     (&[], FILE, "stops nothing"),

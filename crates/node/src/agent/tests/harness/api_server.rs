@@ -1,4 +1,4 @@
-//! The API server of the harness. It stores every write, and tells the agent's watch.
+//! The harness's API server, which stores every write and sends watch events to the agent.
 
 use bytes::Bytes;
 use coracle_api::resources::{NODES, PODS};

@@ -1,4 +1,4 @@
-//! The client against servers in memory, on a paused clock.
+//! Tests the client against in-memory servers, on a paused clock.
 
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -18,8 +18,8 @@ use super::*;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Servers that answer with the number of the connection and the version. The host's name and the
-/// path choose their behaviour.
+/// Servers that respond with the connection number and the HTTP version. The host name and path
+/// select their behavior.
 #[derive(Debug, Default)]
 struct Servers {
     opened: AtomicUsize,

@@ -1,8 +1,8 @@
-//! The open files and directories of a core module, and the calls of WASI 0.1 that write to one.
+//! The open files and directories of a core module, and the WASI 0.1 calls that write to them.
 //!
-//! wasmtime does not tell which file a descriptor's number stands for. So this table follows each
-//! call that opens, closes or renumbers one. The functions with WASI's names take and return what
-//! wasmtime's do.
+//! wasmtime does not expose which file a descriptor number refers to, so this table mirrors every
+//! call that opens, closes or renumbers one. The functions named after WASI calls have the same
+//! signatures as wasmtime's.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -21,15 +21,15 @@ use crate::container::guest::PodGuest;
 use crate::wasi::filesystem::changes::{GuestPath, Metered, Writer};
 use crate::wasi::sockets::wasi1::errno;
 
-/// The most bytes that are copied out of the guest's memory at once.
+/// The maximum number of bytes copied out of guest memory at once.
 const CHUNK_BYTES_MAX: u32 = 1 << 20;
-/// The most buffers that a write looks at: Linux's `IOV_MAX`.
+/// The maximum number of buffers that a write examines. This is Linux's `IOV_MAX`.
 const BUFFERS_MAX: usize = 1_024;
 /// The descriptor of the first preopen, after the standard streams.
 const FIRST_PREOPEN: i32 = 3;
 const SUCCESS: i32 = Errno::Success as i32;
 
-/// A module's descriptors of files and directories, by number.
+/// A module's file and directory descriptors, by number.
 #[derive(Default)]
 pub(crate) struct ModuleFiles(BTreeMap<i32, Open>);
 
@@ -40,7 +40,7 @@ pub(super) struct Open {
 }
 
 impl ModuleFiles {
-    /// The table of a new instance, with its preopens in order.
+    /// Creates the table for a new instance, with its preopens in order.
     pub(crate) fn new(preopens: Vec<(Descriptor, Metered)>) -> Self {
         let open = |(descriptor, metered)| Open {
             descriptor,
@@ -58,7 +58,7 @@ impl ModuleFiles {
         self.0.insert(fd, open);
     }
 
-    /// A path below a descriptor.
+    /// Returns a path relative to a descriptor.
     pub(super) fn path(&self, fd: i32, path: String) -> Result<GuestPath, Error> {
         let open = self.0.get(&fd).ok_or(Errno::Badf)?;
         Ok(open
@@ -131,10 +131,12 @@ pub(crate) async fn fd_write(
     count: i32,
     out: i32,
 ) -> wasmtime::Result<i32> {
+    // Anything that is not in the table, such as a standard stream, is left to wasmtime.
     if !guest.module_files.0.contains_key(&fd) {
         return abi::fd_write(&mut guest.wasi, memory, fd, buffers, count, out).await;
     }
     let call = async {
+        // wasmtime tracks the file position, so read it from there and store it back afterwards.
         let offset = guest.wasi.fd_tell(memory, fd.into())?;
         let written = write(
             guest,
@@ -183,8 +185,8 @@ struct Written {
     end: u64,
 }
 
-/// Writes the first buffer that is not empty, as wasmtime does. As on Linux, a descriptor that
-/// appends ignores the offset.
+/// Writes only the first non-empty buffer, as wasmtime does. As on Linux, a descriptor in append
+/// mode ignores the offset.
 async fn write(
     guest: &mut PodGuest,
     memory: &mut GuestMemory<'_>,
@@ -221,7 +223,7 @@ async fn write(
                 }
             }
             Err(error) if written.count == 0 => return Err(error_of(guest, &error)),
-            // The guest gets the error when it writes the rest.
+            // Report a short write. The guest gets the error when it writes the rest.
             Err(_) => break,
         }
     }

@@ -1,4 +1,4 @@
-//! The open sockets of a core module, and the calls of WASI 0.1 on one of them.
+//! The open sockets of a core module, and the WASI 0.1 calls on them.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -14,12 +14,12 @@ use wiggle::{GuestMemory, GuestPtr};
 use crate::wasi::sockets::connection::{Reader, Writer};
 use crate::wasi::sockets::{Accepting, BUFFER, Family, Fault, GuestNetwork, TcpSocket};
 
-/// A listener's descriptor is this number plus its port. The bound on an instance's handles keeps
-/// files far below it.
+/// A listener's descriptor is this number plus its port. The limit on an instance's handles keeps
+/// file descriptors far below it.
 const LISTENERS: u32 = 100_000;
 /// The first descriptor of an accepted connection.
 const CONNECTIONS: u32 = 200_000;
-/// The most buffers of one read or write: Linux's `IOV_MAX`.
+/// The maximum number of buffers in one read or write. This is Linux's `IOV_MAX`.
 const BUFFERS_MAX: u32 = 1_024;
 
 pub(super) fn is_socket(fd: u32) -> bool {
@@ -30,7 +30,7 @@ pub(super) fn pointer<T>(address: i32) -> GuestPtr<T> {
     GuestPtr::new(address as u32)
 }
 
-/// Sockets by descriptor. The pod's bound on sockets limits them.
+/// A module's sockets, by descriptor. The pod's socket limit caps their number.
 #[derive(Default)]
 pub(crate) struct Descriptors(BTreeMap<u32, Socket>);
 
@@ -66,7 +66,7 @@ fn listen(net: &GuestNetwork, port: u16) -> Result<Socket, Fault> {
     })
 }
 
-/// Waits for an operation, or fails with `EAGAIN` on a socket that does not block.
+/// Waits for an operation, or fails with `EAGAIN` if the socket is non-blocking.
 async fn attempt<T>(
     flags: Fdflags,
     mut poll: impl FnMut(&mut Context<'_>) -> Poll<Result<T, Fault>>,
@@ -82,6 +82,7 @@ impl Descriptors {
     fn socket(&mut self, net: &GuestNetwork, fd: u32) -> Result<&mut Socket, Errno> {
         match self.0.entry(fd) {
             Entry::Occupied(open) => Ok(open.into_mut()),
+            // A listener is opened on the first use of its descriptor.
             Entry::Vacant(free) => {
                 let port = u16::try_from(fd.wrapping_sub(LISTENERS)).map_err(|_| Errno::Badf)?;
                 Ok(free.insert(listen(net, port).map_err(errno_of)?))
@@ -102,7 +103,8 @@ impl Descriptors {
         fd
     }
 
-    /// Ready when a read or a write would not block. That call then reports a broken connection.
+    /// Ready when a read or write would not block. A broken connection counts as ready, and the
+    /// read or write then reports the error.
     pub(super) fn poll_ready(
         &mut self,
         net: &GuestNetwork,
@@ -121,8 +123,8 @@ impl Descriptors {
     }
 }
 
-/// A guest's call about one socket. The methods have WASI's names and raw arguments; `out` is the
-/// address of the result.
+/// A guest's call on one socket. The methods take WASI's names and raw arguments, where `out` is
+/// the address for the result.
 pub(super) struct Call<'a> {
     pub(super) open: &'a mut Descriptors,
     pub(super) net: &'a GuestNetwork,
@@ -146,7 +148,7 @@ impl Call<'_> {
         }
     }
 
-    /// The buffers of a list, without the empty ones.
+    /// Reads a list of buffers from guest memory, skipping empty ones.
     fn buffers(&self, list: i32, count: i32) -> Result<Vec<Iovec>, Error> {
         if count as u32 > BUFFERS_MAX {
             return Err(Errno::Inval.into());
@@ -210,6 +212,7 @@ impl Call<'_> {
         let buffers = self.buffers(list, count)?;
         let (reader, _, flags) = self.connection()?;
         let mut read = 0;
+        // A short read is allowed, so only the first buffer is filled.
         if let Some(Iovec { buf, buf_len }) = buffers.into_iter().next() {
             let bytes = attempt(flags, |cx| reader.poll_take(cx, buf_len as usize)).await?;
             read = bytes.len() as u32;
@@ -218,7 +221,7 @@ impl Call<'_> {
         Ok(self.memory.write(pointer(out), read)?)
     }
 
-    /// A blocking write takes all bytes, as C programs expect.
+    /// A blocking write sends all of the bytes, as C programs expect.
     pub(super) async fn fd_write(&mut self, list: i32, count: i32, out: i32) -> Result<(), Error> {
         self.connection()?;
         let mut written = 0_u32;
@@ -234,6 +237,8 @@ impl Call<'_> {
                 match idle.and_then(|()| writer.write(bytes.into()).map_err(errno_of)) {
                     Ok(()) => written = sum,
                     Err(errno) if written == 0 => return Err(errno.into()),
+                    // Report a short write. The guest sees the error, if it persists, on its next
+                    // call.
                     Err(_) => break 'buffers,
                 }
             }

@@ -1,4 +1,4 @@
-//! The ways of a connection as `wasi:io` streams.
+//! The halves of a connection as `wasi:io` streams.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Poll;
@@ -10,11 +10,11 @@ use super::{Waiting, now};
 use crate::wasi::sockets::Fault;
 use crate::wasi::sockets::connection::{Reader, Writer};
 
-/// A connection's way in, which its socket can shut.
+/// A connection's read half. It is shared with the socket, which can shut it down.
 #[derive(Clone)]
 pub(super) struct In(Arc<Mutex<Reader>>);
 
-/// Its way out.
+/// A connection's write half, shared in the same way.
 #[derive(Clone)]
 pub(super) struct Out(Arc<Mutex<Writer>>);
 
@@ -55,6 +55,7 @@ fn failed(fault: Fault) -> StreamError {
 
 impl InputStream for In {
     fn read(&mut self, size: usize) -> StreamResult<Bytes> {
+        // `poll_take` signals EOF with an empty result, so a zero-length read must not reach it.
         if size == 0 {
             return Ok(Bytes::new());
         }
@@ -88,7 +89,7 @@ impl OutputStream for Out {
         writer.write(bytes).map_err(failed)
     }
 
-    /// Written bytes drain without a flush.
+    /// Written bytes drain by themselves, so this only reports errors.
     fn flush(&mut self) -> StreamResult<()> {
         self.lock().room().map(drop).map_err(failed)
     }

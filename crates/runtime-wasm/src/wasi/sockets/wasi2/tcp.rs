@@ -14,7 +14,7 @@ use super::streams::{In, Out};
 use super::{Waiting, family, family_of, handle, now, own, taken, told};
 use crate::wasi::sockets::{Accepting, Fault, Sockets, TcpSocket};
 
-/// A socket as 0.2 has it: a slow operation is started and finished by two calls.
+/// A WASI 0.2 socket, where each slow operation is split into a start call and a finish call.
 struct Socket {
     tcp: TcpSocket,
     underway: Option<Underway>,
@@ -44,7 +44,7 @@ impl Socket {
             return Err(ErrorCode::ConcurrencyConflict.into());
         }
         match operation {
-            // In 0.2 a socket is bound before it listens.
+            // WASI 0.2 requires a socket to be bound before it listens.
             Underway::Listen if !self.tcp.is_bound() => Err(ErrorCode::InvalidState.into()),
             _ => Ok(()),
         }
@@ -90,7 +90,7 @@ impl Sockets<'_> {
     }
 }
 
-/// A number of nanoseconds or of tries, which has to be one.
+/// Rejects a socket option whose value is zero.
 fn positive<T: Default + PartialEq>(value: T) -> SocketResult<T> {
     if value == T::default() {
         Err(ErrorCode::InvalidArgument.into())

@@ -17,7 +17,7 @@ use wasmtime_wasi::p2::{
 use super::{Waiting, family, family_of, handle, now, own, taken, told};
 use crate::wasi::sockets::{Family, Fault, Inbox, Port, Sockets, UdpSocket};
 
-/// Datagrams that are taken or given by one call.
+/// The maximum number of datagrams that one call sends or receives.
 const AT_ONCE: u64 = 16;
 
 struct Socket {
@@ -62,7 +62,7 @@ impl Pollable for In {
     }
 }
 
-/// A datagram that finds no room is lost: sending never waits.
+/// Sending never waits, because a datagram is dropped if there is no room for it.
 impl Pollable for Out {
     fn ready<'life, 'future>(&'life mut self) -> Waiting<'future>
     where
@@ -267,6 +267,7 @@ impl udp::HostOutgoingDatagramStream for Sockets<'_> {
         datagrams: Vec<OutgoingDatagram>,
     ) -> SocketResult<u64> {
         let stream: &mut Out = self.table.get_mut(&own(&this))?;
+        // Each `check-send` permits only one `send`, and exceeding its count is a trap.
         if datagrams.len() as u64 > std::mem::take(&mut stream.permitted) && !datagrams.is_empty() {
             return Err(SocketError::trap(wasmtime::Error::msg(
                 "the guest sends more than it may at once",
@@ -285,7 +286,7 @@ impl udp::HostOutgoingDatagramStream for Sockets<'_> {
             };
             match to.and_then(|to| stream.port.send(data.into(), to)) {
                 Ok(()) => sent += 1,
-                // Report the datagrams sent before the error first.
+                // If some datagrams were sent before the error, report those instead.
                 Err(_) if sent > 0 => break,
                 Err(fault) => return Err(fault.into()),
             }

@@ -27,7 +27,7 @@ impl Sockets<'_> {
     }
 }
 
-/// Connections as they come.
+/// The stream of a listening socket's incoming connections.
 struct Arriving<T> {
     accepting: Accepting,
     sockets: for<'a> fn(&'a mut T) -> Sockets<'a>,
@@ -54,7 +54,7 @@ impl<T: 'static> StreamProducer<T> for Arriving<T> {
         finish: bool,
     ) -> Poll<wasmtime::Result<StreamResult>> {
         if destination.remaining(&mut store) == Some(0) {
-            // The guest only asks whether there is one.
+            // A zero-length read only asks whether a connection is ready.
             return match self.accepting.poll_arrived(cx) {
                 Poll::Ready(()) => Poll::Ready(Ok(StreamResult::Completed)),
                 Poll::Pending => unless_taken_back(finish),
@@ -67,8 +67,8 @@ impl<T: 'static> StreamProducer<T> for Arriving<T> {
                     destination.set_buffer(Some(whole(&sockets.table.push(socket)?)));
                     return Poll::Ready(Ok(StreamResult::Completed));
                 }
-                // A stream of sockets cannot say that there are too many: the new client is turned
-                // away.
+                // A stream of sockets has no way to report that there are too many, so reject the
+                // new client.
                 Poll::Ready(Err(_)) => self.accepting.refuse(),
                 Poll::Pending => return unless_taken_back(finish),
             }
@@ -131,7 +131,7 @@ impl<T: 'static> StreamProducer<T> for Incoming {
     }
 }
 
-/// The sending half of a connection. Its end is the connection's.
+/// The sending half of a connection. Closing the stream shuts that half down.
 struct Outgoing(Option<(Writer, Told)>);
 
 impl Outgoing {
@@ -276,7 +276,7 @@ fn failed<T: 'static>(
     )
 }
 
-/// A number that has to be one.
+/// Rejects a socket option whose value is zero.
 fn positive<N: Default + PartialEq>(value: N) -> SocketResult<N> {
     if value == N::default() {
         Err(ErrorCode::InvalidArgument.into())

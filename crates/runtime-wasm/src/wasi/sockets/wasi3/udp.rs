@@ -30,6 +30,7 @@ impl<T: Send> HostUdpSocketWithStore<T> for HasSockets {
         store.with(|mut access| {
             let mut here = access.get();
             let socket = here.datagrams(&socket)?;
+            // In WASI 0.3, sending on an unbound socket binds it implicitly.
             socket.bind_anywhere()?;
             let to = match (remote_address.map(SocketAddr::from), socket.remote()) {
                 (Some(named), Some(to)) if named != to => return Err(Fault::InvalidArgument.into()),
