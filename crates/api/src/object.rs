@@ -1,5 +1,7 @@
 //! The stored form of an object: its canonical bytes, its parsed metadata and a revision.
 
+pub(crate) mod metadata;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
