@@ -27,41 +27,42 @@ use crate::{
 
 pub use io::{Config, Input, MemberId, Output, ProposalId};
 
-/// The largest message of entries, and how many are on their way to one member.
+/// The size limit of one append message, and the number of such messages in flight per peer.
 const MESSAGE_BYTES_MAX: u64 = 1 << 20;
 const MESSAGES_IN_FLIGHT_MAX: usize = 64;
-/// Bytes that are proposed and not yet committed: beyond it proposals are dropped, so that a leader
-/// without a majority does not fill its memory.
+/// The limit on proposed but uncommitted bytes. Further proposals are dropped, so that a leader
+/// without a majority does not run out of memory.
 const UNCOMMITTED_BYTES_MAX: u64 = 64 << 20;
-/// The votes that wait for this member's disk: more than one of each member that a group has.
+/// The maximum number of votes held back for this member's disk. It exceeds the size of any group.
 const VOTES_MAX: usize = 64;
-/// The term of the entries that a new group begins with.
+/// The term of a new group's initial entries.
 const FOUNDING_TERM: u64 = 1;
 
 /// Term, role and leader.
 type Standing = (u64, StateRole, u64);
 
-/// A member.
+/// One member of a Raft group. The driver calls [`Member::step`] and executes the outputs.
 pub struct Member {
     config: Config,
     node: RawNode<Log>,
     rng: Rng,
-    /// Whether the member has made its first step, which processes the restored state.
+    /// Whether the member has taken its first step, which processes the restored state.
     begun: bool,
-    /// The election timeout in ticks, and for which role and term it was drawn.
+    /// The randomized election timeout in ticks. It was chosen for the term, role and leader in
+    /// `standing`.
     drawn: usize,
     standing: Standing,
     next_tick: Instant,
-    /// How long this leader has not checked its majority.
+    /// The time since this leader last checked that it has a quorum.
     unchecked: Duration,
     quiescence: Quiescence,
     next_persist: PersistId,
     /// The raft crate's ready number for each batch in flight.
     persisting: VecDeque<(PersistId, u64)>,
-    /// The first of these, and since when it is the first.
+    /// The oldest batch in flight, and when it became the oldest.
     awaited: Option<(PersistId, Instant)>,
-    /// A snapshot that another member sent is being made durable: nothing behind it is applied
-    /// before.
+    /// The batch and index of a received snapshot that is being persisted. No later entry is
+    /// applied until it is durable.
     installing: Option<(PersistId, u64)>,
     /// The current hard state, and the last one sent to the disk.
     hard_state: HardState,
@@ -73,8 +74,8 @@ pub struct Member {
     /// This member's proposals, by index and term.
     proposals: BTreeMap<(u64, u64), ProposalId>,
     reads: Reads,
-    /// Votes held back while a batch is in flight. They could make this member the leader, whose
-    /// log must be durable.
+    /// Votes held back while a batch is in flight. They could make this member the leader, and a
+    /// leader's log must be durable.
     votes: Vec<Message>,
     leading: bool,
     leader: u64,
@@ -94,12 +95,12 @@ impl fmt::Debug for Member {
 }
 
 impl Member {
-    /// A new or restored member.
+    /// Creates a member, either new or from its restored state.
     ///
     /// # Panics
     ///
-    /// On an invalid configuration (id zero, an election range shorter than the heartbeat), and on
-    /// a log with gaps. The driver checks the log first.
+    /// Panics if the configuration is invalid (the ID is zero, or the election range is shorter
+    /// than the heartbeat) or if the log has gaps. The driver checks the log first.
     pub fn new(now: Now, config: Config, restored: Option<Restored>, mut rng: Rng) -> Self {
         let founded = founding(&config.voters);
         let restored = restored.unwrap_or_else(|| founded.clone());
@@ -143,6 +144,8 @@ impl Member {
             leader: 0,
             out: Vec::new(),
         };
+        // A new group's initial entries exist only in memory so far. The raft crate considers them
+        // stable and would never ask to persist them.
         if !founded.entries.is_empty() && restored == founded {
             let Restored {
                 entries,
@@ -161,12 +164,10 @@ impl Member {
         member
     }
 
-    /// Whether this member leads.
     pub fn is_leader(&self) -> bool {
         self.node.raft.state == StateRole::Leader
     }
 
-    /// The current term.
     pub fn term(&self) -> u64 {
         self.node.raft.term
     }
@@ -177,7 +178,7 @@ impl Member {
         (leader != 0).then_some(MemberId(leader))
     }
 
-    /// The group, as of the last applied entry.
+    /// The group's membership as of the last applied entry.
     pub fn membership(&self) -> &Membership {
         self.memberships
             .back()
@@ -185,7 +186,7 @@ impl Member {
             .expect("the last is never removed")
     }
 
-    /// The member's Raft status, with the progress of its peers while it leads.
+    /// The member's Raft status. On a leader, it includes the progress of the peers.
     pub fn status(&self) -> Status {
         status::status(self.config.id, &self.node, self.membership())
     }
@@ -195,7 +196,8 @@ impl Member {
         self.node.store().bytes()
     }
 
-    /// When [`Input::Tick`] is due. The leader of a group of one needs no timer.
+    /// Returns when the next [`Input::Tick`] is due. The leader of a single-member group needs no
+    /// timer.
     pub fn next_wakeup(&self) -> Option<Instant> {
         if !self.begun {
             Some(Instant::ZERO)
@@ -262,12 +264,16 @@ impl Member {
                 self.snapshot_saved(SnapshotMark { index, term });
             }
         }
+        // Any call into the raft crate may redraw the election timeout, so pin it again after each
+        // group of calls.
         self.pin_election_timeout();
         self.collect();
         self.end_change();
         self.read(now);
         self.pin_election_timeout();
         self.watch_disk(now);
+        // These two inspect and edit the step's outgoing messages, so they must run after all
+        // messages are collected.
         self.answer_heartbeats_early(now);
         self.quiesce_or_wake(now);
         if self.node.store().take_wanted() {
@@ -286,22 +292,24 @@ impl Member {
     }
 
     fn receive(&mut self, now: Now, from: MemberId, message: Message) {
-        // A descriptor without its state: a log without its state is worse than being late.
+        // A snapshot message arrives here without its state. Accepting it would advance the log
+        // past state that this member lacks, which is worse than lagging.
         if message.is_snapshot() || !self.bears(from, &message) {
             return;
         }
+        // A member must not campaign while a snapshot is not yet durable.
         if message.asks_to_lead() && self.installing.is_some() {
             return;
         }
         if message.is_vote() && !self.persisting.is_empty() {
-            // The next election asks again for a dropped vote.
+            // Dropping a vote is safe, because the next election requests it again.
             if self.votes.len() < VOTES_MAX {
                 self.votes.push(message);
             }
             return;
         }
         let is_last_heartbeat = message.is_last_heartbeat();
-        // A message that does not fit the member's state is stale, not an error of ours.
+        // A message that does not fit the member's state is merely stale, so ignore the error.
         let _ = self.node.step(message.0);
         self.heard(now, from, is_last_heartbeat);
     }
@@ -387,7 +395,7 @@ impl Member {
         }
         if self.membership().voters.contains(&self.config.id) {
             let step = Step::leave();
-            // It is tried again at the next step.
+            // If the proposal fails, the next step retries it.
             let _ = self
                 .node
                 .propose_conf_change(step.encode().to_vec(), step.to_raft());
@@ -433,9 +441,11 @@ impl Member {
     }
 
     fn snapshot_saved(&mut self, mark: SnapshotMark) {
+        // A newer snapshot may have arrived from another member in the meantime.
         if mark.index <= self.node.store().snapshot().mark.index {
-            return; // a later one came from another member meanwhile
+            return;
         }
+        // Drop older memberships until the first is the one in effect at the snapshot.
         while self
             .memberships
             .get(1)
@@ -459,10 +469,11 @@ impl Member {
     }
 }
 
-/// The initial log of every founding voter. Membership comes only from the log, so an empty member
-/// learns it by replication.
+/// Builds the initial log of every founding voter. Membership comes only from the log, so a member
+/// that starts empty learns it through replication.
 fn founding(voters: &[MemberId]) -> Restored {
     let mut voters = voters.to_vec();
+    // All founders must produce identical entries, whatever order their configuration lists.
     voters.sort();
     let entries: Vec<LogEntry> = (1..)
         .zip(&voters)
@@ -492,6 +503,7 @@ fn hard_state(restored: &Restored) -> eraftpb::HardState {
     let mut hard_state = eraftpb::HardState::default();
     hard_state.term = restored.hard_state.term;
     hard_state.vote = restored.hard_state.vote;
+    // The commit index is not always persisted, but everything in a snapshot is committed.
     hard_state.commit = restored.hard_state.commit.max(restored.snapshot.mark.index);
     hard_state
 }

@@ -1,5 +1,5 @@
-//! Filters peer messages before the raft crate, which trusts its input and panics on inconsistent
-//! messages. The filter changes no state, and a refused message counts as lost.
+//! Filters peer messages before they reach the raft crate, which trusts its input and panics on
+//! inconsistent messages. The filter changes no state, and a rejected message counts as lost.
 
 use raft::GetEntriesContext;
 use raft::eraftpb::{self, MessageType};
@@ -20,23 +20,24 @@ impl Member {
 
     fn bears_entries(&self, Message(m): &Message) -> bool {
         let log = &self.node.raft.raft_log;
-        // Terms never fall along a log: an entry after a committed one has its term or a later one.
+        // Terms never decrease along a log, so an entry after a committed one has at least its
+        // term.
         let falls =
             m.index >= log.committed && log.term(log.committed).is_ok_and(|term| m.log_term < term);
         !falls && self.bears_changes(m)
     }
 
-    /// Whether the group can take each change that would be appended, after those that are still to
-    /// be applied.
+    /// Whether every membership change that would be appended is valid, given the changes that are
+    /// still waiting to be applied.
     fn bears_changes(&self, m: &eraftpb::Message) -> bool {
         let log = &self.node.raft.raft_log;
         let is_change = |entry: &LogEntry| entry.kind == EntryKind::Membership;
         let mut new = m.entries.iter().map(from_raft).filter(is_change).peekable();
         if new.peek().is_none() || !log.match_term(m.index, m.log_term) {
-            return true; // nothing to look at, or nothing that would be appended
+            return true; // No membership change would be appended.
         }
         if self.installing.is_some() {
-            return false; // the group is not known yet
+            return false; // The membership is not known yet.
         }
         let waiting = if log.applied < m.index {
             log.slice(
