@@ -17,8 +17,10 @@ use coracle_apiserver::{
     TunnelSpec, Watcher,
 };
 use coracle_base::{Now, Rng};
+use coracle_raft::MemberId;
 
 use crate::credentials::{Credential, KeyHolder};
+use crate::membership::removed_node;
 use crate::readiness::{Barrier, Published};
 
 pub use proposal::Proposal;
@@ -69,11 +71,12 @@ pub enum Step {
 /// On whose behalf a request runs, which determines the condition under which its writes commit.
 #[derive(Clone, Debug)]
 pub enum Requester {
-    /// A caller with nothing to revoke, such as a node, the embedding program or an anonymous
-    /// client.
+    /// A caller with nothing to revoke, such as the embedding program or an anonymous client.
     Unconditional,
     /// A client with a token or a certificate. Its writes fail once the credential is revoked.
     Client(Credential),
+    /// A node in the process of this full member. It cannot register once the member is removed.
+    NodeOf(MemberId),
     /// A controller of the leader. Its writes fail in any other term.
     Leader {
         /// The term of [`crate::Output::Prepare`].
@@ -85,7 +88,7 @@ impl Requester {
     fn term(&self) -> Option<u64> {
         match self {
             Self::Leader { term } => Some(*term),
-            Self::Unconditional | Self::Client(_) => None,
+            Self::Unconditional | Self::Client(_) | Self::NodeOf(_) => None,
         }
     }
 }
@@ -231,6 +234,12 @@ impl RequestHandler {
             }),
             Next::Propose(mut transaction) => {
                 transaction.term = self.requester.term();
+                if let Requester::NodeOf(id) = self.requester
+                    && let Err(status) =
+                        removed_node::guard_registration(&member.view(), id, &mut transaction)
+                {
+                    return Step::Done(Answer::Response(status.into()));
+                }
                 let (proposal, step) = Proposal::retrying(member, now.mono, transaction);
                 self.proposal = Some(proposal);
                 self.proposed(member, now, step)

@@ -10,7 +10,6 @@ use std::sync::{Arc, RwLock};
 use coracle_api::{Request, Response, Uid};
 use coracle_base::Rng;
 use coracle_credentials::keyring::Keyring;
-use coracle_engine::membership::removed_node;
 use coracle_engine::{NodeSet, NodeSetInput, NodeSetOutput, has_state};
 use coracle_node::fake::Script;
 use coracle_node::{Input, NodeAgent};
@@ -193,8 +192,8 @@ pub trait MemberApi: std::fmt::Debug + Send + Sync {
     /// A new random number generator, derived from the member's seed.
     fn fork_rng(&self) -> Rng;
 
-    /// Handles a node's request to the Kubernetes API.
-    fn respond(&self, request: Request) -> BoxFuture<'_, Response>;
+    /// Answers a request to the Kubernetes API from a node of `member`.
+    fn respond(&self, member: MemberId, request: Request) -> BoxFuture<'_, Response>;
 }
 
 /// Carries out the outputs of the set.
@@ -419,16 +418,9 @@ impl Effects {
             NodeSetOutput::Request(id, request) => {
                 let api = Arc::clone(api);
                 let news = self.news.clone();
-                let refusal = removed_node::refusal_of_registration(
-                    &api.replica().view(),
-                    self.member,
-                    &request,
-                );
+                let member = self.member;
                 coracle_network::task::spawn(async move {
-                    let response = match refusal {
-                        Some(status) => Response::json(status.code, status.to_json()),
-                        None => api.respond(request).await,
-                    };
+                    let response = api.respond(member, request).await;
                     let _ = news.send(News::Input(NodeSetInput::Answer(node, id, response)));
                 });
             }

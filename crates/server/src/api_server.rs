@@ -203,8 +203,7 @@ impl ApiServer {
         serde_json::json!(usages)
     }
 
-    /// Serves a request that must produce a complete response rather than a stream, such as a
-    /// node's.
+    /// Answers a request that must end in a whole response.
     ///
     /// The future is large, so it is boxed to keep it out of every caller, including embedding
     /// programs.
@@ -303,7 +302,15 @@ impl MemberApi for ApiServer {
         self.fork_rng()
     }
 
-    fn respond(&self, request: Request) -> BoxFuture<'_, Response> {
-        self.respond(request)
+    fn respond(&self, member: MemberId, request: Request) -> BoxFuture<'_, Response> {
+        // The full member that takes a worker's request refuses a removed worker.
+        if self.replica.is_worker {
+            return self.respond(request);
+        }
+        Box::pin(async move {
+            self.answer_from(self, request, Requester::NodeOf(member), None)
+                .await
+                .into_response()
+        })
     }
 }

@@ -6,9 +6,10 @@
 //! and a restore or a recovery has none.
 
 use coracle_api::cluster::settings::CLUSTERS;
-use coracle_api::{Attributes, Method, ObjectKey, Reason, Request, Status, canonical_json};
+use coracle_api::resources::NODES;
+use coracle_api::{Attributes, ObjectKey, Reason, Status, canonical_json};
 use coracle_raft::MemberId;
-use coracle_store::{View, Write};
+use coracle_store::{Precondition, Transaction, View, Write};
 use serde_json::json;
 
 use crate::{MemberRecord, Wants};
@@ -32,16 +33,31 @@ pub fn is_marked(view: &View, node: &str) -> bool {
     view.object(&key(node)).is_some()
 }
 
-/// Rejects a removed member's attempt to register its Node again in the moments before it stops.
+/// Keeps a removed member from registering its Node again in the moments before it stops. If the
+/// transaction creates a Node, it commits only while the member's record is as in `view`.
 ///
-/// The removal precedes the Node's deletion in the log, so a member that misses its Node also sees
-/// its removal.
-pub fn refusal_of_registration(view: &View, member: MemberId, request: &Request) -> Option<Status> {
-    let is_registration = request.method == Method::Post && request.path == "/api/v1/nodes";
-    let is_refused = is_registration
-        && MemberRecord::find(view, member).is_some_and(|own| own.wants == Wants::Removed);
-    is_refused
-        .then(|| Status::failure(403, Some(Reason::Forbidden), "a removed member has no Node"))
+/// # Errors
+///
+/// 403 if the transaction creates a Node and `view` shows the removal.
+pub(crate) fn guard_registration(
+    view: &View,
+    member: MemberId,
+    transaction: &mut Transaction,
+) -> Result<(), Status> {
+    let creates_node = transaction
+        .preconditions
+        .iter()
+        .any(|it| matches!(it, Precondition::Absent(key) if key.resource == NODES));
+    if !creates_node {
+        return Ok(());
+    }
+    if MemberRecord::find(view, member).is_some_and(|own| own.wants == Wants::Removed) {
+        let message = "a removed member has no Node";
+        return Err(Status::failure(403, Some(Reason::Forbidden), message));
+    }
+    let unchanged = MemberRecord::unchanged(view, member);
+    transaction.preconditions.push(unchanged);
+    Ok(())
 }
 
 /// The node that a mark names. `None` for the key of any other object of its resource.

@@ -162,6 +162,23 @@ fn only_the_write_of_a_client_with_a_credential_depends_on_the_revocations() {
 }
 
 #[test]
+fn only_the_registration_of_a_node_depends_on_the_record_of_its_member() {
+    let id = MemberId(2);
+    let guard = crate::MemberRecord::unchanged(&CURRENT.view(), id);
+    let depends_on_record = |request| {
+        let (_, step) = start_for(&CURRENT, request, Requester::NodeOf(id));
+        let Step::Wait(Wait::Submit { transaction, .. }) = step else {
+            panic!("the request submits nothing: {step:?}")
+        };
+        transaction.preconditions.contains(&guard)
+    };
+    let node = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "a"}});
+    let register = Request::new(Method::Post, "/api/v1/nodes", UserInfo::admin("admin"));
+    assert!(depends_on_record(register.json(node)));
+    assert!(!depends_on_record(create()));
+}
+
+#[test]
 fn a_sole_member_commits_no_write_behind_a_revocation_that_waits_in_its_log() {
     let alone = Member(Readiness::Alone, None);
     assert!(is_guarded(&alone, client(Holder::ServiceAccount)));

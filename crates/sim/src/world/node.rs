@@ -491,12 +491,13 @@ impl World {
         }
         let delay = self.travel();
         let (_, member, connected) = self.connection(&requester.host);
-        let refusal = self.refusal_of_registration(&requester.node, &request);
+        let sender = match requester.host {
+            Host::Member(m) => coracle_engine::Requester::NodeOf(self.members[m].id),
+            Host::Node(_) => coracle_engine::Requester::Unconditional,
+        };
         let origin = Origin::Node(requester);
-        if let Some(status) = refusal {
-            self.answer(origin, status.into());
-        } else if connected {
-            let flow = Flow::new(origin, None, request).via(member);
+        if connected {
+            let flow = Flow::new(origin, None, request).by(sender).via(member);
             self.schedule(delay, Event::Arrive(Box::new(flow)));
         } else {
             self.answer(origin, unavailable("the network is down").into());

@@ -4,9 +4,7 @@
 use std::net::Ipv4Addr;
 
 use coracle_api::well_known::CONTROL_PLANE_ROLE;
-use coracle_api::{Request, Status};
 use coracle_engine::NodeSetInput;
-use coracle_engine::membership::removed_node;
 use coracle_node::{NodeAgent, NodeConfig, RuntimeFeature};
 use serde_json::json;
 
@@ -79,12 +77,6 @@ impl World {
             Event::Runtime { node, .. } | Event::Checkpoint { node, .. } => self.member_with(node),
             _ => None,
         }
-    }
-
-    /// Rejects a removed member's attempt to register its Node again.
-    pub(super) fn refusal_of_registration(&self, node: &str, request: &Request) -> Option<Status> {
-        let member = &self.members[self.member_with(node)?];
-        removed_node::refusal_of_registration(member.serving_view()?, member.id, request)
     }
 }
 
