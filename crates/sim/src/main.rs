@@ -12,13 +12,14 @@ use coracle_sim::swarm::{Plan, Report};
 use coracle_sim::{Mutation, Totals};
 
 const USAGE: &str =
-    "usage: coracle-sim [--seeds N] [--first SEED] [--seed SEED] [--trace LINES] [--mutation NAME] [--steady]
+    "usage: coracle-sim [--seeds N] [--first SEED] [--seed SEED] [--trace LINES] [--mutation NAME [--control]] [--steady]
 
   --seeds N      runs so many seeds (100), prints totals and the rate, and fails at the first seed that fails
   --first SEED   begins with this one (1)
   --seed SEED    runs this one again, and prints its plan, what came of it and, when it fails, the last events
   --trace LINES  with so many of the last events (60)
   --mutation NAME  with something deliberately wrong, as Mutation names it
+  --control      runs the plan of that mutation without the mutation, which must pass
   --steady       without pods and faults, ten operations a second: what the simulator itself costs";
 
 /// The command line.
@@ -29,6 +30,7 @@ struct Arguments {
     seed: Option<u64>,
     trace: Option<usize>,
     mutation: Option<Mutation>,
+    control: bool,
     steady: bool,
 }
 
@@ -40,6 +42,7 @@ impl Arguments {
             seed: None,
             trace: None,
             mutation: None,
+            control: false,
             steady: false,
         };
         while let Some(word) = words.next() {
@@ -53,6 +56,7 @@ impl Arguments {
                 "--first" => arguments.first = number()?,
                 "--seed" => arguments.seed = Some(number()?),
                 "--trace" => arguments.trace = Some(usize::try_from(number()?).ok()?),
+                "--control" => arguments.control = true,
                 "--steady" => arguments.steady = true,
                 _ => return None,
             }
@@ -66,6 +70,9 @@ impl Arguments {
             None if self.steady => Plan::steady(seed),
             None => Plan::drawn(seed),
         };
+        if self.control {
+            plan.mutation = None;
+        }
         plan.trace_lines = self.trace.unwrap_or(plan.trace_lines);
         plan
     }
