@@ -73,6 +73,12 @@ fn members_that_die_stall_and_lose_each_other_stay_one_cluster() {
 
 #[test]
 #[ignore = "slow; run `cargo test --workspace --tests -- --ignored`"]
+fn a_worker_reports_a_status_again_that_a_recovery_has_lost() {
+    run(&[48, 133]);
+}
+
+#[test]
+#[ignore = "slow; run `cargo test --workspace --tests -- --ignored`"]
 fn a_read_that_overtakes_the_first_read_of_a_starting_member_sees_the_state() {
     run(&[135]);
 }

@@ -25,6 +25,7 @@ use coracle_runtime::{ContainerId, RuntimeCommand};
 use coracle_store::View;
 
 use crate::node_set::node_feed::NodeFeed;
+use crate::{CLUSTERS, ClusterRecord, has_state};
 use adoption::Adoption;
 use events::{EventBudget, EventName, EventQueue};
 use fake::FakeNode;
@@ -131,6 +132,9 @@ pub struct NodeSet {
     /// The revision of the settings that gave the heartbeat interval.
     settings_seen: Option<Revision>,
     heartbeat_interval: Duration,
+    /// The cluster's incarnation in the last view, and the last change of its resource.
+    incarnation: Option<String>,
+    incarnation_seen: Option<Revision>,
     /// The time of the current step, and its outputs.
     now: Now,
     out: Vec<(Arc<str>, NodeSetOutput)>,
@@ -151,6 +155,8 @@ impl NodeSet {
             rng,
             settings_seen: None,
             heartbeat_interval: ClusterSettings::default().heartbeat_interval(),
+            incarnation: None,
+            incarnation_seen: None,
             now: Now::default(),
             out: Vec::new(),
         }
@@ -295,6 +301,7 @@ impl NodeSet {
     fn follow(&mut self, view: &View) {
         self.find_fake_nodes(view);
         self.read_settings(view);
+        self.read_incarnation(view);
         let (news, anew) = self.feed.poll(view);
         let relisted: Vec<String> = if anew {
             self.feed.nodes().cloned().collect()
@@ -328,6 +335,19 @@ impl NodeSet {
             .heartbeat_interval();
         self.heartbeat_interval = interval;
         self.step_all(|| Input::HeartbeatEvery(interval));
+    }
+
+    /// Tells the agents of a recovery, which a worker's node outlives.
+    fn read_incarnation(&mut self, view: &View) {
+        let changed = view.last_change(&CLUSTERS);
+        if !has_state(view) || self.incarnation_seen.replace(changed) == Some(changed) {
+            return;
+        }
+        let current = ClusterRecord::of(view).incarnation;
+        let previous = self.incarnation.replace(current);
+        if previous.is_some() && previous != self.incarnation {
+            self.step_all(|| Input::ClusterRecovered);
+        }
     }
 
     fn step_all(&mut self, input: impl Fn() -> Input) {

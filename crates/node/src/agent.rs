@@ -221,6 +221,11 @@ impl NodeAgent {
             Input::Resolver(resolver) => self.shared.config.resolver = resolver,
             Input::ImageChanged(name) => self.pods.image_changed(&name, now.mono),
             Input::ClockJumped => self.pods.clock_jumped(now),
+            Input::ClusterRecovered => {
+                self.shared.objects.cluster_recovered();
+                self.node.cluster_recovered();
+                self.pods.cluster_recovered();
+            }
             Input::TokenKeyReplaced => self.pods.renew_tokens(now.mono),
             Input::Measured(supplies) => {
                 self.eviction.measured(

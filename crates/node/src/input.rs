@@ -50,7 +50,10 @@ pub enum Input {
     ImageChanged(String),
     /// The machine slept, or its wall clock was set.
     ClockJumped,
-    /// The cluster has a new signing key for ServiceAccount tokens, and rejects all earlier tokens.
+    /// The cluster was recovered or restored, and may have lost its latest writes. The watch events
+    /// that follow may have lower revisions than earlier ones.
+    ClusterRecovered,
+    /// The cluster has a new key for ServiceAccount tokens, and refuses all earlier tokens.
     TokenKeyReplaced,
     /// A measurement of the machine, expected at least every two seconds. A node that receives none
     /// is never under pressure.

@@ -145,7 +145,11 @@ enum Sent {
     Creation,
     Metadata,
     HeartbeatTime,
-    Status { ready: bool },
+    Status {
+        ready: bool,
+    },
+    /// Any of these, with an effect that a recovery may have undone.
+    BeforeRecovery,
 }
 
 /// The wait of a node whose Ready condition is `Unknown`. The control plane may have replaced its
@@ -303,8 +307,18 @@ impl NodeReport {
         self.acknowledged = None;
     }
 
-    /// Ends the backoff after an outage, because the API server is accepting writes again. This
-    /// matters because no pod can be ready before its Node is.
+    /// Writes the Node again, because the cluster may have lost earlier writes.
+    pub(crate) fn cluster_recovered(&mut self) {
+        self.revision = Revision::default();
+        self.acknowledged = None;
+        self.has_new_metadata = true;
+        if let Some(sent) = &mut self.in_flight {
+            *sent = Sent::BeforeRecovery;
+        }
+    }
+
+    /// Ends the wait after an outage, because the API server takes writes again. No pod is ready
+    /// before its Node is.
     pub(crate) fn retry_now(&mut self) {
         if self.waits_for_server {
             self.retry = None;
@@ -543,6 +557,9 @@ impl NodeReport {
         let Some(sent) = self.in_flight.take() else {
             return;
         };
+        if sent == Sent::BeforeRecovery {
+            return;
+        }
         let node = response.value();
         let revision =
             Revision::parse(Node(&node).metadata().resource_version()).unwrap_or_default();

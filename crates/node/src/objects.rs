@@ -33,7 +33,10 @@ pub(crate) struct Objects {
 #[derive(Debug)]
 struct Known {
     object: Arc<Object>,
-    /// Decoded on first use and shared, because pods may refer to one object thousands of times.
+    /// The lowest revision that may replace the object.
+    floor: Revision,
+    /// Decoded at the first use and shared, because pods may refer to one object thousands of
+    /// times.
     data: OnceLock<Data>,
 }
 
@@ -57,10 +60,11 @@ impl Objects {
     /// Stores an object, unless a newer revision is already cached.
     pub(crate) fn insert(&mut self, object: Arc<Object>) {
         let known = self.by_key.get(object.key());
-        if known.is_none_or(|known| known.object.revision() <= object.revision()) {
+        if known.is_none_or(|known| known.floor <= object.revision()) {
             self.by_key.insert(
                 object.key().clone(),
                 Known {
+                    floor: object.revision(),
                     object,
                     data: OnceLock::new(),
                 },
@@ -68,7 +72,14 @@ impl Objects {
         }
     }
 
-    /// Returns whether exactly this state of the object is cached.
+    /// Lets older states replace the known ones, whose writes the cluster may have lost.
+    pub(crate) fn cluster_recovered(&mut self) {
+        for known in self.by_key.values_mut() {
+            known.floor = Revision::default();
+        }
+    }
+
+    /// Whether it has exactly this state of an object.
     pub(crate) fn has(&self, object: &Arc<Object>) -> bool {
         self.by_key
             .get(object.key())

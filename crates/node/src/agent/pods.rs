@@ -283,7 +283,15 @@ impl Pods {
         }
     }
 
-    /// Ends the backoff of the containers that are waiting for the image with this canonical name.
+    /// Makes every pod report its status again.
+    pub(super) fn cluster_recovered(&mut self) {
+        for worker in self.workers.values_mut() {
+            worker.cluster_recovered();
+        }
+        self.touch_all();
+    }
+
+    /// Ends the back-off of the containers that wait for the image of this canonical name.
     pub(super) fn image_changed(&mut self, name: &str, now: Instant) {
         for (uid, worker) in &mut self.workers {
             if worker.image_changed(name, now) {

@@ -87,6 +87,8 @@ pub(super) struct Report {
 enum Sent {
     Status(Summary),
     Delete,
+    /// Either, with an effect that a recovery may have undone.
+    BeforeRecovery,
 }
 
 /// The parts of a sent status that the agent needs for later comparisons. The full status would
@@ -179,8 +181,16 @@ impl PodWorker {
         self.deleting && !self.report.deleted
     }
 
-    /// Sends all accumulated changes in one patch, once no input is waiting and no request is in
-    /// flight.
+    /// Forgets which reports the API server has acknowledged, because it may have lost them.
+    pub(crate) fn cluster_recovered(&mut self) {
+        self.report.acknowledged = None;
+        self.report.deleted = false;
+        if let Some((_, sent)) = &mut self.report.in_flight {
+            *sent = Sent::BeforeRecovery;
+        }
+    }
+
+    /// Sends all gathered changes in one patch, once no input waits and no request is in flight.
     pub(super) fn report(&mut self, context: &mut Context<'_>) {
         let now = context.now;
         self.report.outdated = self.report.in_flight.is_some();
@@ -319,6 +329,7 @@ impl PodWorker {
                 }
             }
             Sent::Delete => self.report.deleted = true,
+            Sent::BeforeRecovery => {}
         }
     }
 }
