@@ -78,6 +78,11 @@ fn a_worker_reports_a_status_again_that_a_recovery_has_lost() {
 }
 
 #[test]
+fn a_sole_voter_may_use_a_term_again_that_never_reached_its_disk() {
+    run(&[136]);
+}
+
+#[test]
 #[ignore = "slow; run `cargo test --workspace --tests -- --ignored`"]
 fn a_read_that_overtakes_the_first_read_of_a_starting_member_sees_the_state() {
     run(&[135]);

@@ -1,7 +1,7 @@
 //! Members agree: each term has at most one leader, log entries with the same index and term are
 //! identical, and equal revisions have equal states.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_api::Revision;
 use coracle_raft::{LogEntry, MemberId};
@@ -21,6 +21,8 @@ pub(crate) struct Agreement {
     leaders: BTreeMap<u64, MemberId>,
     /// For each index and term, the entry's hash and, if observed, the previous entry's term.
     log: BTreeMap<(u64, u64), (Hash, Option<u64>)>,
+    /// The members that have appended an entry of each term.
+    appenders: BTreeMap<u64, BTreeSet<MemberId>>,
     changes: BTreeMap<Revision, Hash>,
     states: BTreeMap<Revision, Hash>,
 }
@@ -44,10 +46,24 @@ impl Agreement {
         })
     }
 
-    /// Checks the entries that a member writes to its disk.
+    /// A member starts with this term on its disk.
+    ///
+    /// A sole voter leads before its vote is durable, so after a crash it may use a term again.
+    /// That is safe if no other member has an entry of that term, and only then are its entries
+    /// forgotten.
+    pub(crate) fn started(&mut self, member: MemberId, durable_term: u64) {
+        let is_lost = |term: u64| {
+            let appenders = self.appenders.get(&term);
+            term > durable_term && appenders.is_some_and(|all| all.iter().eq([&member]))
+        };
+        self.log.retain(|(_, term), _| !is_lost(*term));
+    }
+
+    /// A member hands entries to its disk.
     pub(crate) fn appended(&mut self, member: MemberId, entries: &[LogEntry]) -> Checked {
         let mut before: Option<u64> = None;
         for entry in entries {
+            self.appenders.entry(entry.term).or_default().insert(member);
             let mut hash = Sha256::new();
             hash.update([entry.kind as u8]);
             hash.update(&entry.data);

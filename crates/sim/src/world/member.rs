@@ -259,6 +259,10 @@ impl World {
         let id = member.id;
         let voters = member.voters.clone();
         let restored = member.disk.restored(store);
+        if !member.is_outside {
+            let term = restored.as_ref().map_or(0, |(_, log)| log.hard_state.term);
+            self.agreement.started(id, term);
+        }
         let kept = member
             .kept
             .take()
