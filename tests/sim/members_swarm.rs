@@ -78,6 +78,12 @@ fn a_worker_reports_a_status_again_that_a_recovery_has_lost() {
 }
 
 #[test]
+#[ignore = "slow; run `cargo test --workspace --tests -- --ignored`"]
+fn a_removed_member_does_not_register_its_node_again() {
+    run(&[17, 71]);
+}
+
+#[test]
 fn a_sole_voter_may_use_a_term_again_that_never_reached_its_disk() {
     run(&[136]);
 }

@@ -10,7 +10,7 @@ use coracle_sim::swarm::Plan;
 /// Every mutation, with the first seed that exposes it.
 const CAUGHT: [(Mutation, u64); 31] = [
     (Mutation::SkippedFsync, 1),
-    (Mutation::WordBeforeFsync, 1),
+    (Mutation::WordBeforeFsync, 6),
     (Mutation::AnswerBeforeCommit, 1),
     (Mutation::AppliedTwice, 1),
     (Mutation::StaleRead, 1),
@@ -26,7 +26,7 @@ const CAUGHT: [(Mutation, u64); 31] = [
     (Mutation::ForwardedTwice, 7),
     (Mutation::VoteForgotten, 59),
     (Mutation::HalfSnapshot, 1),
-    (Mutation::OldLeaderActs, 1),
+    (Mutation::OldLeaderActs, 5),
     (Mutation::ReadyAtOnce, 3),
     (Mutation::SourceRemovedEarly, 1),
     (Mutation::PartialCopyAccepted, 2),
