@@ -121,6 +121,10 @@ fn deploy(runs: &Runs, machines: &[Cluster; 3], asking: usize) {
     );
     cluster.until_ready("deployment/express-api-deployment");
     cluster.until_ready("pod/asker");
+    // A pod is Ready a moment before every machine routes to it. Wait for a response through each
+    // node port, starting with the asking machine, so that no later request is too early.
+    let all = [asking, (asking + 1) % 3, (asking + 2) % 3];
+    Load::begin(clients(runs, machines, &all)).end("");
 }
 
 /// Clients of the node ports of the `asked` machines, and of slow requests. The first machine also
