@@ -1,9 +1,7 @@
 //! The decrypted contents of a log: its entries, the Raft group, and whether a member can start
 //! from them.
 
-use coracle_base::wire::{
-    Damage, self,
-};
+use coracle_base::wire::{self, Damage};
 use coracle_base::{Now, Rng};
 use coracle_raft::{
     Config, EntryKind, HardState, Input, LogEntry, Member, MemberId, Membership, Output, Restored,

@@ -3,9 +3,7 @@
 
 use std::ffi::{CString, c_char, c_int};
 use std::fs;
-use std::io::{
-    Write as _, self,
-};
+use std::io::{self, Write as _};
 use std::os::fd::AsRawFd as _;
 
 const EIO: i32 = 29;
