@@ -55,7 +55,7 @@ pub(super) fn panic_text(panic: &(dyn std::any::Any + Send)) -> &str {
 /// ```
 /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # use coracle::{ClusterClock, Fault};
+/// # use coracle::{Cluster, ClusterClock, Fault};
 /// # use k8s_openapi::api::core::v1::ServiceAccount;
 /// # let cluster = Cluster::builder().clock(ClusterClock::Virtual).start().await?;
 /// let jane = cluster.test_client("jane");
