@@ -18,9 +18,13 @@ fn the_node_of_a_removed_member_is_deleted_although_all_members_crash_after_the_
     c.ask(MemberId(1), leaving, Wants::Removed);
     c.run_until(|c| c.wanted(leaving) == Some(Wants::Removed));
     let running = c.running_members();
-    running.iter().for_each(|member| c.crash(*member));
+    for member in &running {
+        c.crash(*member);
+    }
     assert!(c.get("node/member-4").is_some());
-    running.iter().for_each(|member| c.restart(*member));
+    for member in &running {
+        c.restart(*member);
+    }
 
     c.run_until_within(secs(60), |c| c.get("node/member-4").is_none());
 }

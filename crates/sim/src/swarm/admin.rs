@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use coracle_base::Rng;
-use coracle_engine::credentials::{KeyHolder as _, Keys as _};
+use coracle_engine::credentials::{KeyHolder, Keys as _};
 use coracle_engine::membership::role_change::ChangeRole;
 use coracle_engine::{MemberRecord, Published as _};
 use coracle_store::Transaction;
@@ -440,7 +440,7 @@ impl Run<'_> {
         let members = self.c.world.members.iter();
         let trusts: Vec<_> = members
             .filter(|member| member.is_running())
-            .map(|member| member.trust())
+            .map(KeyHolder::trust)
             .collect();
         trusts.iter().all(|own| {
             trusts.iter().all(|other| {

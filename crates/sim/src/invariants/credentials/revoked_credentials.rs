@@ -39,7 +39,7 @@ pub(super) fn changed(ledger: &Ledger, view: &View, change: &Change) -> Checked 
     let credential = &ledger.credentials[index];
     let via = object.value(None)["data"]["via"].take();
     let is_revoked = match &credential.subject {
-        Subject::Admin { member, .. } if via == member.0.to_string() => {
+        Subject::Admin { member, .. } if via == member.0.to_string().as_str() => {
             key_generation(&before) > credential.keys.generation
         }
         _ => credential.is_revoked_in(&before),
