@@ -313,11 +313,14 @@ fn why_quotes_a_panic_of_a_handler() {
             .code,
         500
     );
-    let cause =
-        "The handler of container web fails after it prints: asked to (a panic at service.rs:";
+    let cause = "The handler of container web fails after it prints: asked to (a panic at ";
     eventually("`why` quotes the panic", || {
         let explanation = cluster.coracle(&["why", "pod/web"]).stdout;
-        if explanation.starts_with(cause) {
+        // The directory in the panic's location depends on where the repository is checked out.
+        let location = explanation
+            .strip_prefix(cause)
+            .and_then(|rest| rest.lines().next());
+        if location.is_some_and(|location| location.contains("service.rs:")) {
             Ok(())
         } else {
             Err(explanation)
